@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine::event::{Append, Op, Reply, ReplyTo, Request, StreamSpec, Target};
+use engine::event::{Append, Event, Op, Reply, ReplyTo, Request, StreamSpec, Target};
 use engine::shard::Shard;
 use model::config::{BasinConfig, ResolvedStreamConfig};
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConfig, StreamName, Unavailable};
@@ -113,6 +113,13 @@ impl Cluster {
         } else {
             let (mut append, through) = (self.batch(attempt, stream), self.somebody());
             self.pass(through, attempt, &mut append);
+            if self.rng.one_in(30) && self.recall(attempt, sent, false) {
+                // The link broke with it on the way, and it is heard all the same, maybe when others lead.
+                let request = self.request(node, attempt, Op::Append(append));
+                let after_us = self.rng.after(LATE_US);
+                self.soon(after_us, node, What::Event(Box::new(Event::Request(request))));
+                return;
+            }
             self.pending.insert(attempt, Asked::Append(sent));
             self.ask(node, attempt, Op::Append(append));
         }
@@ -168,13 +175,16 @@ impl Cluster {
 
     /// Requests come in the order in which they are sent, as through the lane of a front to a shard.
     pub(super) fn ask(&mut self, node: usize, token: u64, op: Op) {
-        // Clients turn to another node every few seconds, and all groups follow them.
-        let through = Some(self.nodes[small(self.now_us / 7_000_000) % self.nodes.len()].config.voters.me);
-        let arrived_us = self.now(node).mono_us;
-        let request = Request { reply_to: ReplyTo { front: 0, token }, arrived_us, through, op };
+        let request = self.request(node, token, op);
         let after_us = self.rng.between(5, 300);
         self.nodes[node].lane.push_back(request);
         self.soon(after_us, node, What::Request);
+    }
+
+    fn request(&self, node: usize, token: u64, op: Op) -> Request {
+        // Clients turn to another node every few seconds, and all groups follow them.
+        let through = Some(self.nodes[small(self.now_us / 7_000_000) % self.nodes.len()].config.voters.me);
+        Request { reply_to: ReplyTo { front: 0, token }, arrived_us: self.now(node).mono_us, through, op }
     }
 
     pub(super) fn leads(&self, node: usize, stream: usize) -> bool {
@@ -353,3 +363,5 @@ pub(super) const STREAMS: usize = 6;
 const LONG_STREAM: usize = STREAMS - 1;
 const LONG_KEPT: u64 = 20_000;
 pub(super) const THINK_US: u64 = 20_000;
+/// Behind a broken link.
+const LATE_US: u64 = 500_000;
