@@ -105,6 +105,11 @@ impl Checkpoint {
         self.stage != Stage::Idle
     }
 
+    /// Where recovery begins with the one in force.
+    pub(crate) const fn in_force(&self) -> Lsn {
+        self.in_force
+    }
+
     /// Whether the last attempt failed.
     pub(crate) const fn has_failed(&self) -> bool {
         self.retry_at_us > 0
@@ -129,7 +134,9 @@ impl Shard {
         }
         let last_begun = self.checkpoint.last_begun.0;
         let written = self.writer.end().0.saturating_sub(last_begun.0);
-        let frees = self.space.frees_by_checkpoint(written > 0) * self.geometry.segment_bytes;
+        // A full log cannot be written to, and needs them all the more.
+        let moves_replay = written > 0 || (self.space.waits_for_checkpoint() && self.can_replay_less());
+        let frees = self.space.frees_by_checkpoint(moves_replay) * self.geometry.segment_bytes;
         let bytes_min = self.config.checkpoint_log_bytes;
         let is_wanted = self.peers.copies.wants_checkpoint() || self.can_leave_damage();
         if written >= bytes_min || frees >= bytes_min || (frees > 0 && self.is_tight()) || is_wanted {

@@ -504,13 +504,8 @@ impl Shard {
         if self.config.voters.is_sole() {
             return now;
         }
-        let oldest = self.state.groups.iter().filter_map(|group| group.log.first_lsn()).min().unwrap_or(UNPLACED);
-        let kept_from = std::mem::replace(&mut self.peers.kept_from, now);
-        let mut from = oldest.min(kept_from.end);
-        let dead = || self.state.groups.iter().filter_map(|group| group.dead);
-        while let Some((first, _)) = dead().find(|(first, last)| *first < from && from <= *last) {
-            from = first;
-        }
+        let from = self.replayed_from();
+        self.peers.kept_from = now;
         for group in &mut self.state.groups {
             group.dead = group.dead.filter(|(_, last)| from <= *last);
         }
@@ -519,6 +514,23 @@ impl Shard {
         }
         // All that is in flight lies behind the extents that are durable.
         self.peers.extents.front().copied().unwrap_or(now)
+    }
+
+    /// Whether recovery would begin in a later segment with the next checkpoint, though nothing was written since the last one.
+    pub(crate) fn can_replay_less(&self) -> bool {
+        let from = if self.config.voters.is_sole() { self.writer.replay_from().end } else { self.replayed_from() };
+        self.geometry.segment(from) > self.geometry.segment(self.checkpoint.in_force())
+    }
+
+    /// From where on the log is needed by entries that are not applied yet, or by replicas that are behind.
+    fn replayed_from(&self) -> Lsn {
+        let oldest = self.state.groups.iter().filter_map(|group| group.log.first_lsn()).min().unwrap_or(UNPLACED);
+        let mut from = oldest.min(self.peers.kept_from.end);
+        let dead = || self.state.groups.iter().filter_map(|group| group.dead);
+        while let Some((first, _)) = dead().find(|(first, last)| *first < from && from <= *last) {
+            from = first;
+        }
+        from
     }
 }
 

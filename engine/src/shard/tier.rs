@@ -12,6 +12,7 @@ mod catalog;
 mod collect;
 mod merge;
 mod pace;
+mod rest;
 pub(crate) mod through;
 
 use std::collections::BTreeMap;
@@ -78,6 +79,8 @@ pub(crate) struct Tier {
     is_away: bool,
     /// What is stuck is tried again then.
     unstick_us: Option<u64>,
+    /// Groups without new records are told then that the tier has all of them.
+    rest_us: Option<u64>,
     /// There may be something to do.
     is_untidy: bool,
     garbage: Garbage,
@@ -159,6 +162,7 @@ impl Tier {
             retry_at_us: None,
             is_away: false,
             unstick_us: None,
+            rest_us: None,
             is_untidy: true,
             garbage: Garbage::default(),
             catalogs: Catalogs::default(),
@@ -200,6 +204,7 @@ impl Tier {
         earliest(&[
             self.retry_at_us,
             self.unstick_us,
+            self.rest_us,
             self.garbage.next_us(),
             self.catalogs.next_us(),
             self.merging.next_us(),
@@ -254,7 +259,7 @@ impl Shard {
         if !self.config.has_tier || self.is_draining {
             (self.tier.retry_at_us, self.tier.garbage, self.tier.catalogs) =
                 (None, Garbage::default(), Catalogs::default());
-            (self.tier.filling, self.tier.unstick_us) = ((None, None), None);
+            (self.tier.filling, self.tier.unstick_us, self.tier.rest_us) = ((None, None), None, None);
             self.tier.merging.rest();
             return;
         }
@@ -268,6 +273,7 @@ impl Shard {
             |(at, work): (&usize, &Work)| matches!(work, Work::Stored(..) | Work::Telling(..)).then_some(*at);
         let stored: SmallVec<[usize; WORKS_MAX]> = self.tier.works.iter().filter_map(is_stored).collect();
         stored.into_iter().for_each(|at| self.tell_stored(now, at, effects));
+        self.tell_resting(now, effects);
         if self.tier.retry_at_us.is_some_and(|at| now.mono_us < at)
             || self.tier.busy_count() >= WORKS_MAX
             || !std::mem::take(&mut self.tier.is_untidy)

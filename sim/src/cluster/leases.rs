@@ -9,7 +9,7 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::{Failure, FencingToken, Rejected};
 
 use super::clients::{Fate, Sent, THINK_US, Told, Written};
-use super::{Asked, Broken, Cluster, Node, Who};
+use super::{Asked, Broken, Cluster, Who};
 
 /// Somebody who wants the lease of one stream.
 pub(super) struct Worker {
@@ -242,11 +242,6 @@ impl Cluster {
 
     /// Proves that every lease can be had again once nobody renews it.
     pub(super) fn let_leases_run_out(&mut self) -> Result<(), Broken> {
-        let is_full = |node: &Node| node.shard.as_ref().is_some_and(|shard| shard.stats().log_full > 0);
-        if self.nodes[0].config.has_tier && self.nodes.iter().any(is_full) {
-            // A known weakness (docs/tier.md): there is room again only when records come to groups that others lead.
-            return Ok(());
-        }
         let until_us = self.now_us + RUN_OUT_US_MAX;
         for stream in 0..LEASES {
             loop {
