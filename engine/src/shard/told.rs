@@ -3,8 +3,10 @@
 //! What an entry does is applied only when it is durable here (docs/adr/0015), so for a moment clients know of more than this node can show. Whatever
 //! could notice waits until that is applied: all requests for the group but appends, which are judged against what is on its way.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+
+use model::StreamId;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Op, Reply, ReplyTo, Request};
 use crate::mutation::planted;
@@ -17,6 +19,9 @@ use crate::shard::{Shard, log_bytes_max};
 pub(crate) struct Told {
     /// The last entry of which somebody was told ahead.
     up_to: u64,
+    /// Streams that were not there yet when an append to them was committed, each with the last entry that is answered when it is applied: no
+    /// later answer overtakes that.
+    unborn: BTreeMap<StreamId, u64>,
     /// Requests, each with the entry that has to be applied first, in order.
     waiting: VecDeque<(u64, Request)>,
 }
@@ -42,8 +47,9 @@ impl Shard {
     /// Tells whoever has appended what others have durable and this node has not.
     pub(crate) fn tell_ahead(&mut self, now: Now, at: usize, effects: &mut Effects) {
         let Self { config, state, .. } = self;
-        let Group { log, lead, agreed, committed, .. } = &mut state.groups[at];
+        let Group { id, log, lead, agreed, committed, applied_index, .. } = &mut state.groups[at];
         let Some(lead) = lead else { return };
+        lead.told.unborn.retain(|_, last| *last > *applied_index);
         let (mut done, told) = (Vec::new(), lead.told.up_to);
         for entry in log.committed_mut(*committed).filter(|entry| entry.index > told) {
             for op in &mut entry.ops {
@@ -52,6 +58,12 @@ impl Shard {
                 // Its asker may hear of it from another node, which has applied it.
                 lead.told.up_to = entry.index;
                 let stream = agreed.catalog.get(op.stream);
+                if stream.is_none() {
+                    lead.told.unborn.insert(op.stream, entry.index);
+                } else if let Some(last) = lead.told.unborn.get_mut(&op.stream) {
+                    *last = entry.index;
+                    continue;
+                }
                 let stream = stream.filter(|stream| config.writes_through(&stream.config).is_none());
                 // The tier hears of it when it is applied.
                 let Some(stream) = stream else { continue };
@@ -59,10 +71,10 @@ impl Shard {
                 let times = AppendTimes { submitted_us: entry.submitted_us, durable_us: now.mono_us, ..*times };
                 let class = config.class_of(&stream.config);
                 let appended = Appended { start: op.first, end: op.end, tail: op.end, stream: op.stream, class, times };
-                done.push((to, Reply::Appended(appended)));
+                done.push((((*id, op.stream), op.frame_bytes), (to, Reply::Appended(appended))));
             }
         }
-        done.into_iter().for_each(|(to, reply)| self.answer_done(to, reply, effects));
+        done.into_iter().for_each(|(written, answer)| self.answer_in_turn(now, written, answer, effects));
     }
 
     /// Serves what has waited, as far as it need not any more.

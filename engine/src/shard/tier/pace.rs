@@ -67,6 +67,8 @@ impl Shard {
         (to, reply): (ReplyTo, Reply),
         effects: &mut Effects,
     ) {
+        // It overtakes none of its stream that is due.
+        self.answer_slowed(now, effects);
         let percent = if self.config.has_tier && !self.is_draining { self.waiting_percent() } else { 0 };
         let Some(over) = percent.checked_sub(SLOW_PERCENT) else { return self.answer_done(to, reply, effects) };
         let bytes_per_s = (BYTES_PER_S >> over.min(u64::from(u64::BITS - 1))).max(BYTES_PER_S_MIN);
