@@ -2,11 +2,18 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since the Unix epoch; 0 while the clock stands before it.
+use engine::driver::wall;
+pub(crate) use engine::driver::wall::now_ms;
+
+/// What to tell an operator while the machine's clock is not that of its cluster.
 #[must_use]
-pub(crate) fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+pub(crate) fn condition() -> Option<String> {
+    let (agreed_ms, machine_ms) = (wall::agreed_ms()?, wall::machine_ms());
+    let apart_ms = Some(machine_ms.abs_diff(agreed_ms)).filter(|apart_ms| *apart_ms > wall::APART_MS_MAX)?;
+    let (seconds, way) = (apart_ms / 1000, if machine_ms > agreed_ms { "ahead of" } else { "behind" });
+    Some(format!(
+        "the clock of its machine is {seconds} s {way} the other nodes, and it goes by theirs: have NTP set it"
+    ))
 }
 
 /// What to tell an operator whose clock says `now`.

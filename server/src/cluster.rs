@@ -26,8 +26,10 @@ pub(crate) use self::same_tier::watch as watch_tiers;
 use crate::listen_address::bind;
 use crate::peers::Peers;
 use crate::peers::change::Change;
+use crate::peers::clocks::Clocks;
 use crate::peers::compression::PeerCompression;
 use crate::peers::identity::Identity;
+use crate::peers::lives::Lives;
 use crate::peers::membership::{Mark, Membership, NodeId};
 use crate::peers::traffic::Traffic;
 use crate::process;
@@ -47,6 +49,7 @@ pub(crate) struct Cluster {
     identity: Arc<Identity>,
     membership: Arc<Membership>,
     change: Arc<Change>,
+    lives: Arc<Lives>,
     address: SocketAddr,
     zone: Arc<str>,
     compression: PeerCompression,
@@ -140,7 +143,12 @@ impl Part {
             Voters { is_newcomer, has_lost, is_first, learners, ..Voters::of(me, membership.ids().collect()) };
         let membership = Arc::new(membership);
         let (zone, compression) = (settings.zone.as_str().into(), settings.peer_compression);
-        let cluster = Cluster { me, identity, membership, change, address, zone, compression };
+        let lives = Lives::begin(&settings.data)
+            .map_err(|error| {
+                format!("cannot read the earlier starts of this node in {}: {error}", settings.data.display())
+            })?
+            .into();
+        let cluster = Cluster { me, identity, membership, change, lives, address, zone, compression };
         Ok(Self { cluster: Some(cluster) })
     }
 
@@ -172,7 +180,8 @@ impl Cluster {
         let (me, identity, membership) = (self.me, Arc::clone(&self.identity), Arc::clone(&self.membership));
         let (leaders, change, zone) = (Arc::clone(leaders), Arc::clone(&self.change), Arc::clone(&self.zone));
         let (compression, traffic) = (self.compression, Arc::default());
-        let peers = Peers { me, identity, membership, leaders, change, zone, compression, traffic };
+        let (lives, clocks) = (Arc::clone(&self.lives), Arc::new(Clocks::of(membership.nodes.len())));
+        let peers = Peers { me, identity, membership, leaders, change, lives, clocks, zone, compression, traffic };
         let mut unsettled = self.change.unsettled();
         let seat = |listener| {
             let traffic = Arc::new(Traffic::to(self.membership.ids().filter(|id| *id != me)));

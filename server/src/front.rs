@@ -228,6 +228,7 @@ fn begin_cluster(
     if is_first {
         tokio::task::spawn_local(cluster::grow(Rc::clone(&door)));
         tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&door)));
+        vital("greetings", Rc::clone(&links).greet());
         let front = Rc::clone(front);
         vital("news of the other nodes", async move { front.back.hear_news().await });
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use engine::shard::ShardStats;
 
-use crate::fill;
 use crate::metrics::ShardsShown;
 use crate::trouble::Trouble;
+use crate::{clock, fill};
 
 /// What its shards and its tier say.
 #[derive(Clone)]
@@ -36,6 +36,7 @@ impl Health {
     pub(crate) fn conditions(&self) -> Vec<String> {
         let mut lines = fill::conditions(&self.shards());
         lines.extend(self.tier.lines());
+        lines.extend(clock::condition());
         lines
     }
 }

@@ -6,12 +6,14 @@
 pub(crate) mod asks;
 pub(crate) mod change;
 pub(crate) mod channel;
+pub(crate) mod clocks;
 pub(crate) mod compression;
 pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod inbox;
 pub(crate) mod link;
+pub(crate) mod lives;
 pub(crate) mod membership;
 pub(crate) mod outbox;
 pub(crate) mod traffic;
@@ -19,18 +21,22 @@ pub(crate) mod whole_file;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use engine::driver::Leaders;
 use replication::ReplicaId;
 
 use self::change::Change;
 use self::channel::Channel;
+use self::clocks::Clocks;
 use self::compression::PeerCompression;
 use self::identity::Identity;
 pub(crate) use self::link::Links;
-use self::membership::{Member, Membership};
+use self::lives::{Life, Lives, Met};
+use self::membership::{Member, Membership, NodeId};
 use self::outbox::Outbox;
 use self::traffic::Traffic;
+use crate::process;
 
 /// What a front knows of its cluster.
 #[derive(Clone)]
@@ -41,6 +47,8 @@ pub(crate) struct Peers {
     pub(crate) membership: Arc<Membership>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) change: Arc<Change>,
+    pub(crate) lives: Arc<Lives>,
+    pub(crate) clocks: Arc<Clocks>,
     /// Empty when nobody has said.
     pub(crate) zone: Arc<str>,
     pub(crate) compression: PeerCompression,
@@ -67,4 +75,48 @@ impl Peers {
         }
         Ok(stream)
     }
+
+    /// Another node tells its lives. Returns one that it has forgotten, if there is any.
+    pub(crate) async fn meet(&self, node: NodeId, lives: &[Life]) -> Option<Life> {
+        match self.lives.meet(node, lives) {
+            Met::Again => {}
+            // A disk that stands still keeps nobody from being heard.
+            Met::Anew => drop(tokio::time::timeout(RECORD_TIME_MAX, self.grow_older()).await),
+            Met::Forgetful(life) => return Some(life),
+        }
+        None
+    }
+
+    /// See [`Lives::grow_older`]. What cannot be recorded now is the next time.
+    async fn grow_older(&self) {
+        let lives = Arc::clone(&self.lives);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || lives.grow_older()).await {
+            tracing::debug!("cannot record that this node lives on: {error}");
+        }
+    }
+
+    /// Another node says that this one has forgotten a life. If that is so, it begins again without a say.
+    async fn own_up(&self, node: NodeId, forgotten: Life) -> io::Result<()> {
+        if self.lives.has_had(forgotten) {
+            return Ok(());
+        }
+        if self.change.first().is_there() {
+            return Err(io::Error::other(
+                "this data directory is an old copy, from before the others had their votes. Put the right one back, or let a new node take \
+                 its place (`millrace cluster replace`)",
+            ));
+        }
+        let lives = Arc::clone(&self.lives);
+        if tokio::task::spawn_blocking(move || lives.own_up(forgotten)).await?? {
+            tracing::error!(
+                "this data directory is an old copy: node {node} has known a later one. This node begins again, gets what it has forgotten \
+                 from the others, and has no say until then. Bring up all other nodes"
+            );
+            process::end_to_begin_again()?;
+        }
+        Ok(())
+    }
 }
+
+/// So long a link waits until it is recorded who has opened it.
+const RECORD_TIME_MAX: Duration = Duration::from_millis(100);

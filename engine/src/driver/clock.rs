@@ -1,9 +1,10 @@
 //! The clock of a node: one origin for all its threads, so that a front's arrival time and a shard's deadline compare.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
+use super::wall;
 use crate::event::Now;
 use crate::shard::StepKind;
 
@@ -29,9 +30,7 @@ impl Clock {
     /// Both times.
     #[must_use]
     pub fn now(&self) -> Now {
-        // A clock set before 1970 reads as 1970: timestamps are then wrong, but nothing else is.
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Now { mono_us: self.mono_us(), wall_ms: micros(wall) / 1000 }
+        Now { mono_us: self.mono_us(), wall_ms: wall::now_ms() }
     }
 }
 

@@ -11,10 +11,12 @@
 //!         prepare                  making a segment
 //!         checkpoint rename        writing a piece of a checkpoint, and putting the whole in force
 //!         peers                    the links to other nodes, both ways
+//!         clock                    the machine's wall clock
 //! KIND    eio enospc emfile enfile enomem
 //!         short                    the operation is carried out, and said to have failed or moved half of its bytes
 //!         slow=MS                  its end is heard so many milliseconds later
 //!         cut                      of `peers`: nothing comes through, and nobody is told
+//!         ahead=SECONDS            of `clock`
 //! WHEN    at=N                     only the N-th operation at this point (counted over all shards, from 1)
 //!         after=N                  all behind the N-th
 //!         p=PERCENT seed=N         by chance; the same seed hits the same operations
@@ -51,6 +53,7 @@ pub(super) enum Point {
     Table,
     Rename,
     Peers,
+    Clock,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +61,7 @@ enum Kind {
     Fail(Errno),
     Short,
     Cut,
+    /// Later by so much: the end of an operation, or the time that a clock says.
     Slow(Duration),
 }
 
@@ -99,6 +103,11 @@ pub(super) fn blocking(point: Point, result: io::Result<usize>) -> io::Result<us
 #[must_use]
 pub fn is_cut() -> bool {
     rules(Point::Peers).any(|rule| rule.kind == Kind::Cut && rule.hits())
+}
+
+/// What the wall clock says more than it should.
+pub(super) fn clock_ahead() -> Duration {
+    delay(Point::Clock)
 }
 
 /// [`blocking`] for operations that move nothing.
@@ -209,6 +218,7 @@ fn parse(text: &str) -> Result<Rule, String> {
         "table" => Point::Table,
         "rename" => Point::Rename,
         "peers" => Point::Peers,
+        "clock" => Point::Clock,
         other => return Err(wrong(other)),
     };
     let kind = parts.next().unwrap_or_default();
@@ -222,6 +232,7 @@ fn parse(text: &str) -> Result<Rule, String> {
         None if kind == "short" => Kind::Short,
         None if kind == "cut" => Kind::Cut,
         Some(("slow", ms)) => Kind::Slow(Duration::from_millis(number(ms)?)),
+        Some(("ahead", seconds)) => Kind::Slow(Duration::from_secs(number(seconds)?)),
         None | Some(_) => return Err(wrong(kind)),
     };
     let mut rule = Rule {

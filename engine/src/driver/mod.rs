@@ -39,6 +39,7 @@ mod threads;
 mod tier;
 mod tokens;
 mod transfer;
+pub mod wall;
 
 pub use basins::BasinDirectory;
 pub use clock::Clock;

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use ring::rand::{SecureRandom as _, SystemRandom};
 
 use super::lead::{drain, move_leader};
 use super::replace::replace;
@@ -15,6 +14,7 @@ use super::same_tier::{difference, have_one_tier};
 use super::seat::{Seat, found_at, join, who};
 use super::seen::{Seen, leaders, look_at};
 use crate::peers::handshake::About;
+use crate::peers::identity::random;
 use crate::peers::membership::{ClusterId, Member, Membership, NodeId, Origin};
 
 /// Arguments of `millrace cluster`.
@@ -363,7 +363,5 @@ fn json(
 const LAG_TOLD: u64 = 1000;
 
 fn new_id() -> Result<ClusterId, String> {
-    let mut id = [0; 16];
-    SystemRandom::new().fill(&mut id).map_err(|_| "the system has no randomness")?;
-    Ok(ClusterId(u128::from_le_bytes(id)))
+    Ok(ClusterId(u128::from_le_bytes(random().map_err(|error| error.to_string())?)))
 }

@@ -22,6 +22,7 @@ use crate::meters::nodes;
 use crate::peers::Peers;
 use crate::peers::asks::relative;
 use crate::peers::channel::{self, Caller, Channel};
+use crate::peers::clocks::Time;
 use crate::peers::handshake::{About, Hello, Lane, Protocols, Welcome, hear, say};
 use crate::peers::inbox::Inbox;
 use crate::peers::membership::{Mark, Member, NodeId};
@@ -150,7 +151,7 @@ impl PeerDoor {
                 }
                 Ok(())
             }
-            Hello::Link { lane, cluster, from, to, protocol, version } => {
+            Hello::Link { lane, cluster, from, to, protocol, version, lives } => {
                 let Peers { me, membership, .. } = &self.peers;
                 let spoken = Protocols::OURS.with(protocol);
                 let why = if cluster != membership.cluster {
@@ -165,7 +166,12 @@ impl PeerDoor {
                 } else if from.0 == me.0 || !self.is_from(caller, from) {
                     format!("it is not node {from} of this cluster")
                 } else if let Some(protocol) = spoken {
-                    say(&mut stream, &Welcome::Linked { protocol }).await?;
+                    if let Some(lives) = lives
+                        && let Some(life) = self.peers.meet(from, &lives).await
+                    {
+                        return say(&mut stream, &Welcome::Forgotten { life }).await;
+                    }
+                    say(&mut stream, &Welcome::Linked { protocol, time: Some(Time::now()) }).await?;
                     self.strangers.left(name);
                     return match lane {
                         Lane::Mail => self.hear_mail(from.into(), stream).await,

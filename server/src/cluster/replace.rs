@@ -180,7 +180,9 @@ pub(super) async fn ask(address: &str, me: &Identity, hello: &Hello) -> Result<(
     match asked.await {
         Ok(Welcome::Done) => Ok(()),
         Ok(Welcome::Refused { why }) => Err(format!("the node at {address} refuses it: {why}")),
-        Ok(Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. }) => Err(format!("{address} is confused")),
+        Ok(Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } | Welcome::Forgotten { .. }) => {
+            Err(format!("{address} is confused"))
+        }
         Err(error) => Err(format!("{address} was not heard of again: {error}. Say the same once more")),
     }
 }

@@ -141,7 +141,9 @@ pub(super) async fn join(seat: &Seat, about: &About, membership: &Membership) ->
     match joined.await {
         Ok(Welcome::Joined) => Ok(()),
         Ok(Welcome::Refused { why }) => Err(format!("node {} at {address} refuses it: {why}", about.id)),
-        Ok(Welcome::Node(_) | Welcome::Linked { .. } | Welcome::Done) => Err(format!("{address} is confused")),
+        Ok(Welcome::Node(_) | Welcome::Linked { .. } | Welcome::Forgotten { .. } | Welcome::Done) => {
+            Err(format!("{address} is confused"))
+        }
         Err(error) => Err(format!("{address} was not heard of again: {error}. Say the same once more")),
     }
 }

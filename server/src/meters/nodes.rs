@@ -132,7 +132,9 @@ async fn part_of(peers: &Peers, node: &Member, question: &Question) -> io::Resul
     match hear(&mut stream).await? {
         Welcome::Done => {}
         Welcome::Refused { why } => return Err(io::Error::other(why)),
-        Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } => return Err(io::Error::other("it is confused")),
+        Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } | Welcome::Forgotten { .. } => {
+            return Err(io::Error::other("it is confused"));
+        }
     }
     frame::read(&mut stream, PART_BYTES_MAX).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

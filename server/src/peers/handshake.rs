@@ -9,8 +9,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
+use super::clocks::Time;
 use super::frame;
 use super::identity::Fingerprint;
+use super::lives::Life;
 use super::membership::{ClusterId, Membership, NodeId};
 use crate::version;
 
@@ -32,8 +34,16 @@ pub(crate) enum Hello {
     Move { group: u32, to: NodeId },
     /// What have you counted? The question follows (`meters::nodes`). Only nodes of the cluster may ask.
     Count,
-    /// I am another node of your cluster, and this is how I send.
-    Link { lane: Lane, cluster: ClusterId, from: NodeId, to: NodeId, protocol: Protocols, version: String },
+    /// I am another node of your cluster, and this is how I send. Earlier versions tell no lives.
+    Link {
+        lane: Lane,
+        cluster: ClusterId,
+        from: NodeId,
+        to: NodeId,
+        protocol: Protocols,
+        version: String,
+        lives: Option<Vec<Life>>,
+    },
 }
 
 /// What a link carries.
@@ -83,8 +93,10 @@ pub(crate) enum Welcome {
     Joined,
     /// It is done, or about to be.
     Done,
-    /// Go on, in this version.
-    Linked { protocol: u16 },
+    /// Go on, in this version. Earlier ones tell no time.
+    Linked { protocol: u16, time: Option<Time> },
+    /// You have had this life, and know nothing of it.
+    Forgotten { life: Life },
     /// No.
     Refused { why: String },
 }

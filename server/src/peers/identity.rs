@@ -99,9 +99,7 @@ impl JoinCode {
     /// # Errors
     /// When the system has no randomness.
     pub(crate) fn new(of: Fingerprint) -> io::Result<Self> {
-        let mut secret = [0; 16];
-        SystemRandom::new().fill(&mut secret).map_err(|_| io::Error::other("the system has no randomness"))?;
-        Ok(Self { half_fingerprint: half(of), secret })
+        Ok(Self { half_fingerprint: half(of), secret: random()? })
     }
 
     /// Whether it was said by the node with this key.
@@ -115,6 +113,16 @@ impl JoinCode {
     pub(crate) fn is(&self, said: &str) -> bool {
         said.parse::<Self>().is_ok_and(|said| said.secret.ct_eq(&self.secret).into())
     }
+}
+
+/// Bytes that nobody can guess.
+///
+/// # Errors
+/// When the system has none.
+pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system has no randomness"))?;
+    Ok(bytes)
 }
 
 fn half(fingerprint: Fingerprint) -> [u8; 16] {

@@ -3,21 +3,22 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use engine::event::Mail;
 use engine::wire::Line;
 use replication::ReplicaId;
-use ring::rand::{SecureRandom as _, SystemRandom};
+use tokio::io::AsyncWriteExt as _;
 
 use super::Peers;
 use super::asks::{Asks, Outcome};
 use super::channel::{self, Channel};
 use super::handshake::{Hello, Lane, Protocols, Welcome, hear, say};
+use super::identity::random;
 use super::inbox::Inbox;
 use super::membership::NodeId;
 use super::outbox::Outbox;
-use crate::version;
+use crate::{clock, version};
 
 /// Those of one front.
 pub(crate) struct Links {
@@ -35,9 +36,7 @@ impl Links {
     pub(crate) fn new(peers: Peers) -> io::Result<Self> {
         let others = || peers.membership.ids().filter(|id| *id != peers.me);
         let lines = || others().map(|id| (id, Rc::new(peers.outbox(id)))).collect();
-        let mut first_number = [0; 8];
-        SystemRandom::new().fill(&mut first_number).map_err(|_| io::Error::other("the system has no randomness"))?;
-        let asks = Asks::new(peers.me, peers.leaders.clone(), lines(), u64::from_le_bytes(first_number));
+        let asks = Asks::new(peers.me, peers.leaders.clone(), lines(), u64::from_le_bytes(random()?));
         Ok(Self { mail: lines(), asks, peers })
     }
 
@@ -72,6 +71,27 @@ impl Links {
             self.asks.any().await;
             tokio::time::sleep(LOOK).await;
             self.asks.look().into_iter().for_each(|(token, outcome)| settle(token, outcome));
+        }
+    }
+
+    /// Greets the other nodes now and then, by a link that says nothing: they hear how old this one is, and tell the time. One front does it.
+    pub(crate) async fn greet(self: Rc<Self>) {
+        let (mut greeted, mut was_wrong) = (Instant::now(), false);
+        loop {
+            tokio::time::sleep(CLOCK_LOOK).await;
+            // The clock may have been put right just now, as after a pause of the whole machine.
+            if greeted.elapsed() < GREETING_PAUSE && clock::condition().is_some() == was_wrong {
+                continue;
+            }
+            self.peers.grow_older().await;
+            for (to, _) in self.mail.iter().filter(|(_, line)| line.is_up()) {
+                if let Ok(mut link) = self.open(*to, Lane::Mail).await {
+                    let _ = link.shutdown().await;
+                }
+            }
+            let wrong = clock::condition();
+            wrong.iter().filter(|_| !was_wrong).for_each(|wrong| tracing::warn!("this node: {wrong}"));
+            (greeted, was_wrong) = (Instant::now(), wrong.is_some());
         }
     }
 
@@ -116,10 +136,19 @@ impl Links {
             to: NodeId(to.0),
             protocol: Protocols::OURS,
             version: version::FULL.to_owned(),
+            lives: Some(self.peers.lives.own()),
         };
+        let asked = Instant::now();
         say(&mut stream, &hello).await?;
         match hear(&mut stream).await? {
-            Welcome::Linked { .. } => Ok(stream),
+            Welcome::Linked { time, .. } => {
+                time.into_iter().for_each(|time| self.peers.clocks.hear(node.id, time, asked.elapsed()));
+                Ok(stream)
+            }
+            Welcome::Forgotten { life } => {
+                self.peers.own_up(node.id, life).await?;
+                Err(io::Error::other(format!("{address} has heard something newer of this node")))
+            }
             Welcome::Refused { why } => {
                 Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("{address} refuses it: {why}")))
             }
@@ -151,5 +180,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Whoever refuses a link rarely thinks better of it, and logs each attempt. But a new node is one that is not known everywhere yet.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A copy of a directory is known to be old once its node has lived on for so long.
+const GREETING_PAUSE: Duration = Duration::from_secs(10);
+/// How often it is looked whether the machine's clock was set.
+const CLOCK_LOOK: Duration = Duration::from_secs(1);
 /// How often it is looked whether somebody else leads by now.
 const LOOK: Duration = Duration::from_millis(100);

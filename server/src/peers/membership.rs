@@ -247,7 +247,7 @@ impl Mark {
         Self { path: data.join("newcomer") }
     }
 
-    /// A part of the node's log is damaged, and it has no say until it has again what was in it.
+    /// A part of the node's log is damaged, or its directory an old copy, and it has no say until it has again what it has forgotten.
     #[must_use]
     pub(crate) fn damaged(data: &Path) -> Self {
         Self { path: data.join("damaged") }
