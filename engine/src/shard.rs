@@ -33,6 +33,7 @@ mod read;
 mod recover;
 mod replay;
 mod restore;
+mod shown;
 mod stage;
 mod state;
 mod storage;
@@ -113,6 +114,7 @@ pub use crate::shard::inspect::{
 };
 use crate::shard::read::Waiting;
 pub use crate::shard::restore::{RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, noted_basins, restore};
+pub use crate::shard::shown::{GroupLed, Latencies, ReplicationShown, Waits};
 use crate::shard::stage::{SealedExtent, Stage};
 use crate::shard::state::State;
 use crate::shard::tables::Tables;
@@ -402,6 +404,7 @@ impl Shard {
     /// Takes one event and says what to do about it.
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         self.work.begin(StepKind::of(&event));
+        self.peers.step_us = now.mono_us;
         // The end of its burst follows, and looks after the rest once for all of them.
         let is_one_of_many = matches!(event, Event::Request(_) | Event::Peer { .. });
         match event {

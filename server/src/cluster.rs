@@ -5,12 +5,15 @@ pub(crate) mod command;
 mod door;
 mod founding;
 mod grow;
+mod init;
+mod join;
 mod lead;
 mod replace;
 mod resize;
 mod same_tier;
 mod seat;
 mod seen;
+mod status;
 mod strangers;
 
 use std::net::SocketAddr;
@@ -28,7 +31,7 @@ use crate::peers::Peers;
 use crate::peers::change::Change;
 use crate::peers::clocks::Clocks;
 use crate::peers::compression::PeerCompression;
-use crate::peers::identity::Identity;
+use crate::peers::identity::{Identity, JoinSecret};
 use crate::peers::lives::Lives;
 use crate::peers::membership::{Mark, Membership, NodeId};
 use crate::peers::traffic::Traffic;
@@ -50,6 +53,7 @@ pub(crate) struct Cluster {
     membership: Arc<Membership>,
     change: Arc<Change>,
     lives: Arc<Lives>,
+    proof: Option<String>,
     address: SocketAddr,
     zone: Arc<str>,
     compression: PeerCompression,
@@ -148,7 +152,8 @@ impl Part {
                 format!("cannot read the earlier starts of this node in {}: {error}", settings.data.display())
             })?
             .into();
-        let cluster = Cluster { me, identity, membership, change, lives, address, zone, compression };
+        let proof = JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
+        let cluster = Cluster { me, proof, identity, membership, change, lives, address, zone, compression };
         Ok(Self { cluster: Some(cluster) })
     }
 
@@ -181,7 +186,19 @@ impl Cluster {
         let (leaders, change, zone) = (Arc::clone(leaders), Arc::clone(&self.change), Arc::clone(&self.zone));
         let (compression, traffic) = (self.compression, Arc::default());
         let (lives, clocks) = (Arc::clone(&self.lives), Arc::new(Clocks::of(membership.nodes.len())));
-        let peers = Peers { me, identity, membership, leaders, change, lives, clocks, zone, compression, traffic };
+        let peers = Peers {
+            me,
+            proof: self.proof.clone(),
+            identity,
+            membership,
+            leaders,
+            change,
+            lives,
+            clocks,
+            zone,
+            compression,
+            traffic,
+        };
         let mut unsettled = self.change.unsettled();
         let seat = |listener| {
             let traffic = Arc::new(Traffic::to(self.membership.ids().filter(|id| *id != me)));

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::event::Appended;
-use engine::shard::{ShardStats, StepKind};
+use engine::shard::{GroupLed, Latencies, ReplicationShown, ShardStats, StepKind, Waits};
 use tiering::bucket::REQUESTS;
 
 use crate::limited::{KINDS, Limited, SCOPES};
@@ -42,28 +42,23 @@ impl Counter {
     }
 }
 
-/// Bucket `i` counts values of at most `10 << i` microseconds; the last one counts the rest, above 10 s.
-const BUCKETS_COUNT: usize = 21;
-
-/// Latencies in microseconds, in buckets that double from 10 µs.
+/// [`Latencies`] that one thread counts and any thread reads.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
-    buckets: [Counter; BUCKETS_COUNT + 1],
+    buckets: [Counter; Latencies::BOUNDED_COUNT + 1],
     sum_us: Counter,
 }
 
 impl Histogram {
     /// Counts one value.
     pub(crate) fn record(&self, us: u64) {
-        self.buckets[bucket_of(us)].add(1);
+        self.buckets[Latencies::bucket_of(us)].add(1);
         self.sum_us.add(us);
     }
-}
 
-fn bucket_of(us: u64) -> usize {
-    let tens = us.div_ceil(10).max(1);
-    let bucket = (u64::BITS - (tens - 1).leading_zeros()) as usize;
-    bucket.min(BUCKETS_COUNT)
+    fn get(&self) -> Latencies {
+        Latencies { buckets: self.buckets.each_ref().map(Counter::get), sum_us: self.sum_us.get() }
+    }
 }
 
 /// The stages of a durable append, in order.
@@ -208,6 +203,45 @@ pub(crate) fn render(fronts: &[&FrontMetrics], shards: &[ShardStats], recovery_t
     page.0
 }
 
+/// What a node of a cluster has on that page as well.
+#[must_use]
+pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
+    type Wait = fn(&Waits) -> &Latencies;
+    type Get = fn(&GroupLed) -> String;
+    let mut page = Page(String::new());
+    let name = "millrace_replication_seconds";
+    let help = "What leaders wait for in seconds, by stage: own_disk and quorum (from when an entry is sent and written until it is \
+        durable there), barrier (until a quorum has said that they still lead, before reads).";
+    page.head(name, "histogram", help);
+    let stages: [(&str, Wait); 3] =
+        [("own_disk", |w| &w.own_disk), ("quorum", |w| &w.quorum), ("barrier", |w| &w.barrier)];
+    for (stage, get) in stages {
+        page.histogram(name, &format!("stage=\"{stage}\""), shards.iter().map(|shard| get(&shard.waits).clone()));
+    }
+    let rows: [(&str, &str, Get); 4] = [
+        ("millrace_group_term", "Term of a group that this node leads.", |g| g.term.to_string()),
+        (
+            "millrace_group_lag_entries",
+            "Entries that its replica furthest behind lacks, of those that are heard.",
+            |g| g.lag_entries.to_string(),
+        ),
+        ("millrace_group_lag_seconds", "How old the first of those entries is, at least.", |g| seconds(g.lag_us)),
+        ("millrace_group_disks", "Its replicas that are heard, and lack nothing older than 2 s.", |g| {
+            g.disks_count.to_string()
+        }),
+    ];
+    for (name, help, get) in rows {
+        page.head(name, "gauge", help);
+        for group in shards.iter().flat_map(|shard| &shard.led) {
+            let _ = writeln!(page.0, "{name}{{group=\"{}\"}} {}", group.id.0, get(group));
+        }
+    }
+    let name = "millrace_groups_copying";
+    page.head(name, "gauge", "Groups that this node copies from another one just now.");
+    page.line(name, "", shards.iter().filter_map(|shard| shard.copied).count() as u64);
+    page.0
+}
+
 struct Page(String);
 
 impl Page {
@@ -238,7 +272,11 @@ impl Page {
             the disk), device (until it is durable), reply (back to the front), total.";
         self.head(name, "histogram", help);
         for (index, stage) in STAGES.iter().enumerate() {
-            self.histogram(name, &format!("stage=\"{stage}\""), fronts, |front| &front.append_stages[index]);
+            self.histogram(
+                name,
+                &format!("stage=\"{stage}\""),
+                fronts.iter().map(|front| front.append_stages[index].get()),
+            );
         }
     }
 
@@ -250,26 +288,25 @@ impl Page {
         for (row, route) in ROUTE_NAMES.iter().enumerate() {
             let of_row = |front: &FrontMetrics| front.requests[row].iter().map(Counter::get).sum::<u64>();
             if fronts.iter().any(|front| of_row(front) > 0) {
-                self.histogram(name, &format!("route=\"{route}\""), fronts, |front| &front.request_times[row]);
+                self.histogram(
+                    name,
+                    &format!("route=\"{route}\""),
+                    fronts.iter().map(|front| front.request_times[row].get()),
+                );
             }
         }
     }
 
-    /// Adds up one histogram of all fronts.
-    fn histogram(
-        &mut self,
-        name: &str,
-        label: &str,
-        fronts: &[&FrontMetrics],
-        get: impl Fn(&FrontMetrics) -> &Histogram,
-    ) {
+    /// Adds up one histogram of all fronts, or shards.
+    fn histogram(&mut self, name: &str, label: &str, parts: impl Iterator<Item = Latencies>) {
+        let parts: Vec<_> = parts.collect();
         let mut below = 0u64;
-        for bucket in 0..=BUCKETS_COUNT {
-            below += fronts.iter().map(|front| get(front).buckets[bucket].get()).sum::<u64>();
-            let bound = if bucket == BUCKETS_COUNT { "+Inf".to_owned() } else { seconds(10 << bucket) };
+        for bucket in 0..=Latencies::BOUNDED_COUNT {
+            below += parts.iter().map(|part| part.buckets[bucket]).sum::<u64>();
+            let bound = if bucket == Latencies::BOUNDED_COUNT { "+Inf".to_owned() } else { seconds(10 << bucket) };
             self.line(&format!("{name}_bucket"), &format!("{{{label},le=\"{bound}\"}}"), below);
         }
-        let sum_us: u64 = fronts.iter().map(|front| get(front).sum_us.get()).sum();
+        let sum_us: u64 = parts.iter().map(|part| part.sum_us).sum();
         let _ = writeln!(self.0, "{name}_sum{{{label}}} {}", seconds(sum_us));
         self.line(&format!("{name}_count"), &format!("{{{label}}}"), below);
     }
@@ -527,8 +564,9 @@ mod tests {
 
     #[test]
     fn buckets_double_from_ten_microseconds() {
-        for (us, bucket) in [(0, 0), (10, 0), (11, 1), (20, 1), (21, 2), (40, 2), (u64::MAX, BUCKETS_COUNT)] {
-            assert_eq!(bucket_of(us), bucket, "{us}");
+        for (us, bucket) in [(0, 0), (10, 0), (11, 1), (20, 1), (21, 2), (40, 2), (u64::MAX, Latencies::BOUNDED_COUNT)]
+        {
+            assert_eq!(Latencies::bucket_of(us), bucket, "{us}");
         }
     }
 

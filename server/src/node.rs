@@ -431,7 +431,7 @@ fn start_fronts(
         (Some(_), None) | (None, _) => Vec::new(),
     };
     let traffic: Vec<Arc<Traffic>> = seats.iter().map(|seat| Arc::clone(&seat.peers.traffic)).collect();
-    let clocks = seats.first().map(|seat| Arc::clone(&seat.peers.clocks));
+    let peers = seats.first().map(|seat| seat.peers.clone());
     let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
         // Weak, so that a page that is being made does not keep the shards.
         let (node, metrics) = (Arc::downgrade(node), metrics.clone());
@@ -441,7 +441,10 @@ fn start_fronts(
             let shards = node.as_ref().map(|node| node.stats()).unwrap_or_default();
             let mut page = metrics::render(&fronts, &shards, recovery_took);
             traffic::render(&mut page, &traffic);
-            clocks.iter().for_each(|clocks| clocks.render(&mut page));
+            if let Some(peers) = &peers {
+                peers.clocks.render(&mut page);
+                page += &metrics::render_replication(&peers.leaders.shown());
+            }
             page
         })
     };

@@ -49,6 +49,8 @@ pub(crate) struct Peers {
     pub(crate) change: Arc<Change>,
     pub(crate) lives: Arc<Lives>,
     pub(crate) clocks: Arc<Clocks>,
+    /// See [`identity::JoinSecret::proof`].
+    pub(crate) proof: Option<String>,
     /// Empty when nobody has said.
     pub(crate) zone: Arc<str>,
     pub(crate) compression: PeerCompression,

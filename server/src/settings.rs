@@ -99,6 +99,11 @@ settings! {
     listen: ListenAddress = ListenAddress::of_this_machine(8080), "listen", "MILLRACE_LISTEN";
     /// Address and port for the other nodes of a cluster. With it the server becomes part of one (`millrace cluster init`)
     peer_listen: PeerListen = PeerListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
+    /// The peer-listen addresses of three or five nodes, with commas between them, the same on all: they become a cluster as soon as all are up.
+    /// A node that is part of one pays no heed to it
+    join: String = String::new(), "join", "MILLRACE_JOIN";
+    /// A file with a secret of 32 characters or more, by which those nodes know each other. Not needed on loopback
+    join_secret_file: PathBuf = PathBuf::new(), "join-secret-file", "MILLRACE_JOIN_SECRET_FILE";
     /// The availability zone that this node of a cluster stands in. `millrace cluster status` shows it, and says when the cluster would not
     /// bear the loss of one
     zone: String = String::new(), "zone", "MILLRACE_ZONE";
@@ -411,6 +416,12 @@ impl Settings {
         classes.extend((!self.tier_express.is_empty()).then_some((StorageClass::Express, "express")));
         classes.sort_by_key(|(class, _)| *class != self.storage_class);
         classes.into_iter().map(|(_, name)| name).collect()
+    }
+
+    /// The addresses of `join`.
+    #[must_use]
+    pub(crate) fn joined(&self) -> Vec<String> {
+        self.join.split_terminator(',').map(|address| address.trim().to_owned()).collect()
     }
 
     /// Whether a request without an access token is refused.

@@ -27,7 +27,7 @@ use crate::event::{
     TableJob, TierDone,
 };
 use crate::log::Lsn;
-use crate::shard::{LongestSteps, Shard, ShardStats, StepKind};
+use crate::shard::{LongestSteps, ReplicationShown, Shard, ShardStats, StepKind};
 
 /// A state machine that a driver can run. The second one, in the tests, needs no log format to keep a device busy.
 pub(super) trait Machine: Debug {
@@ -41,6 +41,10 @@ pub(super) trait Machine: Debug {
     fn is_idle(&self) -> bool;
     /// See [`Shard::stats`].
     fn stats(&self) -> ShardStats;
+    /// See [`Shard::replication_shown`].
+    fn replication_shown(&self) -> ReplicationShown {
+        ReplicationShown::default()
+    }
 }
 
 impl Machine for Shard {
@@ -62,6 +66,10 @@ impl Machine for Shard {
 
     fn stats(&self) -> ShardStats {
         Self::stats(self)
+    }
+
+    fn replication_shown(&self) -> ReplicationShown {
+        Self::replication_shown(self)
     }
 }
 
@@ -298,6 +306,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         let mut stats = self.machine.stats();
         stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.measure.longest };
         self.seat.board().show(stats, drained);
+        if let Some(peers) = &self.seat.shared.peers {
+            peers.leaders.show(self.seat.shard, self.machine.replication_shown());
+        }
     }
 
     /// Whether something has come, or ended.

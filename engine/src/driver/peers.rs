@@ -5,20 +5,22 @@
 //! * What another node says goes to the shard that has the group. Full: the link waits, and so does the other node.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_queue::ArrayQueue;
-use model::{GroupId, Routes};
+use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaId, Voters};
 
 use crate::event::{GroupMessage, Mail};
+use crate::shard::ReplicationShown;
 
 /// Who leads each group, as this node has heard.
 #[derive(Debug)]
 pub struct Leaders {
     me: ReplicaId,
     by_group: BTreeMap<GroupId, Lead>,
+    shown: Mutex<BTreeMap<ShardId, ReplicationShown>>,
 }
 
 /// They may be of different leaders for a moment. Then nobody takes what is sent in that term.
@@ -32,7 +34,7 @@ struct Lead {
 impl Leaders {
     fn new(me: ReplicaId, routes: &Routes) -> Self {
         let groups = routes.data_groups().iter().copied().chain([GroupId::METADATA]);
-        Self { me, by_group: groups.map(|group| (group, Lead::default())).collect() }
+        Self { me, by_group: groups.map(|group| (group, Lead::default())).collect(), shown: Mutex::default() }
     }
 
     /// The node that leads a group, when it is another one.
@@ -57,6 +59,16 @@ impl Leaders {
     /// All groups, in order.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.by_group.keys().copied()
+    }
+
+    /// What each shard here has shown last.
+    #[must_use]
+    pub fn shown(&self) -> Vec<ReplicationShown> {
+        self.shown.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    pub(super) fn show(&self, shard: ShardId, shown: ReplicationShown) {
+        self.shown.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, shown);
     }
 
     pub(super) fn tell(&self, group: GroupId, leader: Option<ReplicaId>, term: u64) {

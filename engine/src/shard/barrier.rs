@@ -29,6 +29,7 @@ pub(crate) struct Barrier {
 #[derive(Debug, Default)]
 struct Rounds {
     begun: u64,
+    begun_us: u64,
     answered: u64,
 }
 
@@ -99,7 +100,7 @@ impl Shard {
         for group in asking {
             let rounds = self.peers.barrier.rounds.entry(group).or_default();
             if rounds.begun == rounds.answered {
-                rounds.begun += 1;
+                (rounds.begun, rounds.begun_us) = (rounds.begun + 1, self.peers.step_us);
                 self.state.groups[group].replica.confirm(rounds.begun);
                 self.peers.barrier.asking.remove(&group);
                 self.hear(group, &mut Vec::new(), effects);
@@ -112,6 +113,7 @@ impl Shard {
         let barrier = &mut self.peers.barrier;
         let Some(rounds) = barrier.rounds.get_mut(&group) else { return };
         rounds.answered = rounds.answered.max(round);
+        self.peers.waits.barrier.record(self.peers.step_us.saturating_sub(rounds.begun_us));
         barrier.release(group, effects);
     }
 

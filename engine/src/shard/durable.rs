@@ -93,6 +93,7 @@ impl Shard {
         {
             let us = now.mono_us.saturating_sub(entry.submitted_us);
             self.peers.own_disk.wrote(us, entry.index <= of.committed);
+            self.peers.waits.own_disk.record(us);
         }
         self.state.groups[group].log.durable(lsn);
         self.state.groups[group].replica.persisted(number);

@@ -33,6 +33,7 @@ use crate::shard::handover::Handover;
 use crate::shard::own_disk::OwnDisk;
 use crate::shard::read::Waiting;
 use crate::shard::replay::op_of;
+use crate::shard::shown::Waits;
 use crate::shard::stage::Staged;
 use crate::shard::timer::earliest;
 
@@ -46,6 +47,9 @@ pub(crate) struct Peers {
     /// When the groups want to be called again, and when they were called last.
     next_wake_us: Option<u64>,
     pub(crate) woken_us: u64,
+    /// The time of the last step.
+    pub(crate) step_us: u64,
+    pub(crate) waits: Waits,
     /// Where each extent is that recovery may have to begin with, as the one before it says.
     pub(crate) extents: VecDeque<LogEnd>,
     /// Where the checkpoint before the last one found the log: what lies behind it is kept for replicas that are behind.
@@ -86,6 +90,8 @@ impl Peers {
             outbox,
             next_wake_us: None,
             woken_us: 0,
+            step_us: 0,
+            waits: Waits::default(),
             extents,
             kept_from,
             barrier,
@@ -134,8 +140,8 @@ impl Shard {
         };
         if let (MessageKind::Stand, Some(at)) = (message.kind, self.state.group(group)) {
             self.peers.handover.gave_up(now, from, at, message.hint);
-            if self.peers.handover.is_resting && self.state.groups[at].lead.is_none() {
-                return self.declines(at, from, effects);
+            if self.declines(at, from, message.hint, effects) {
+                return;
             }
         }
         let sent = sent_entries(group, &message, frames);
@@ -217,7 +223,7 @@ impl Shard {
                     self.peers.followed.push_back(Followed { group: at, number, promises: hard_state, entries });
                 }
                 Output::Send(to, message) => self.peers.outbox.push_back((at, to, message)),
-                Output::Committed(index) => self.state.groups[at].committed = index,
+                Output::Committed(index) => self.note_committed(at, index),
                 Output::Confirmed(round) => self.still_leads(at, round, effects),
                 Output::Lacks(leader) => self.lacks(at, leader),
             }

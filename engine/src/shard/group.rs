@@ -162,6 +162,7 @@ struct Written {
     head: EntryHead,
     lsn: Lsn,
     spans: Spans,
+    submitted_us: u64,
 }
 
 /// The frames that an entry covers: pieces of its extent, each with its offset and length, in order.
@@ -270,7 +271,12 @@ impl GroupLog {
         if self.kept.len() >= entries_max.max(1) {
             self.kept.pop_front();
         }
-        self.kept.push_back(Written { head: entry.head(), lsn: entry.lsn, spans: entry.spans.clone() });
+        self.kept.push_back(Written {
+            head: entry.head(),
+            lsn: entry.lsn,
+            spans: entry.spans.clone(),
+            submitted_us: entry.submitted_us,
+        });
     }
 
     /// Keeps only what ends with the last entry that was applied, by index and term. What lies between was copied, not applied; and the log may have
@@ -294,6 +300,13 @@ impl GroupLog {
         let (lsn, spans) =
             next().map(|entry| (entry.lsn, &entry.spans)).or_else(|| kept().map(|kept| (kept.lsn, &kept.spans)))?;
         (lsn != UNPLACED).then_some((lsn, spans))
+    }
+
+    /// When the entry with this index was handed to the device, or the first behind it that is known here.
+    pub(crate) fn submitted_us(&self, index: u64) -> Option<u64> {
+        let behind = |first: u64| usize::try_from(index.saturating_sub(first)).ok();
+        let kept = || Some(self.kept.get(behind(self.kept.front()?.head.index)?)?.submitted_us);
+        kept().or_else(|| Some(self.next.get(behind(self.next.front()?.index)?)?.submitted_us))
     }
 
     /// The oldest extent with an entry that is not applied.

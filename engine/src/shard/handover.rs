@@ -10,10 +10,11 @@ use model::GroupId;
 use replication::ReplicaId;
 
 use crate::event::{Effects, LeadOrder, Now, Reply, ReplyTo};
+use crate::shard::append::Purpose;
 use crate::shard::checkpoint::Damage;
 use crate::shard::follow::not_leading;
 use crate::shard::group::Group;
-use crate::shard::own_disk::AWAY_SECONDS;
+use crate::shard::own_disk::{AWAY_SECONDS, BRIEFLY_SECONDS};
 use crate::shard::{Shard, Voters};
 
 /// What a shard knows of that.
@@ -70,6 +71,11 @@ impl Handover {
         self.parting.is_some()
     }
 
+    /// The node that a group is about to go to.
+    pub(crate) fn heir_of(&self, group: usize) -> Option<ReplicaId> {
+        self.parting.as_ref().filter(|parting| parting.group == group).map(|parting| parting.to)
+    }
+
     /// A node has said something.
     pub(crate) fn heard(&mut self, now: Now, from: ReplicaId) {
         let now_us = now.mono_us;
@@ -104,7 +110,7 @@ impl Handover {
     }
 
     /// Whether a node has said something lately.
-    fn is_there(&self, now_us: u64, node: ReplicaId) -> bool {
+    pub(crate) fn is_there(&self, now_us: u64, node: ReplicaId) -> bool {
         self.heard.get(&node).is_some_and(|heard| now_us.saturating_sub(heard.last_us) <= SILENCE_US_MAX)
     }
 
@@ -207,9 +213,20 @@ impl Shard {
         effects.reply(to, Reply::Done);
     }
 
-    /// Another node wants this one to lead a group, and it does not want to.
-    pub(crate) fn declines(&mut self, at: usize, from: ReplicaId, effects: &mut Effects) {
-        self.ask_to_lead(at, from, AWAY_SECONDS, effects);
+    /// Another node wants this one to lead a group. Whether it does not want to, and has said so.
+    pub(crate) fn declines(&mut self, at: usize, from: ReplicaId, hint: u64, effects: &mut Effects) -> bool {
+        // Where all logs are full, groups stay where they are.
+        let is_no_better = (1..=AWAY_SECONDS).contains(&hint) && self.is_full();
+        let is_resting = self.peers.handover.is_resting;
+        let declines = (is_resting || is_no_better) && self.state.groups[at].lead.is_none();
+        if declines {
+            self.ask_to_lead(at, from, if is_resting { AWAY_SECONDS } else { BRIEFLY_SECONDS }, effects);
+        }
+        declines
+    }
+
+    fn is_full(&self) -> bool {
+        !self.has_space(self.space.room_bytes(self.writer.end()), Purpose::Data)
     }
 
     /// Lets another node lead what it leads best: one group after the other, each as soon as that has all entries.
@@ -251,21 +268,22 @@ impl Shard {
                 self.peers.own_disk.waits(now, now.mono_us.saturating_sub(entry.submitted_us));
             }
         }
+        self.peers.own_disk.fills(now, self.is_full());
         let leaves = (0..self.state.groups.len()).find_map(|at| Some((at, self.better_leader(now, at)?)));
         if let Some((group, to)) = leaves {
-            let hint = if self.leads_badly(now) { AWAY_SECONDS } else { 0 };
+            let hint = self.away_seconds(now);
             self.peers.handover.parting = Some(Parting::new(now, group, to, hint));
         }
     }
 
-    /// Whether any other node had better lead.
-    fn leads_badly(&mut self, now: Now) -> bool {
-        self.peers.own_disk.is_slow(now) || self.peers.handover.is_resting
+    /// For how long any other node had better lead.
+    fn away_seconds(&mut self, now: Now) -> u64 {
+        if self.peers.handover.is_resting { AWAY_SECONDS } else { self.peers.own_disk.away_seconds(now) }
     }
 
     /// The node that should lead a group instead of this one, and can.
     fn better_leader(&mut self, now: Now, at: usize) -> Option<ReplicaId> {
-        let (home, leads_badly) = (self.home(self.state.groups[at].id), self.leads_badly(now));
+        let (home, leads_badly) = (self.home(self.state.groups[at].id), self.away_seconds(now) > 0);
         let is_kept = self.peers.handover.kept.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
         let Group { replica, lead, .. } = &mut self.state.groups[at];
         let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home);

@@ -23,7 +23,7 @@ use crate::peers::Peers;
 use crate::peers::asks::relative;
 use crate::peers::channel::{self, Caller, Channel};
 use crate::peers::clocks::Time;
-use crate::peers::handshake::{About, Hello, Lane, Protocols, Welcome, hear, say};
+use crate::peers::handshake::{About, Hello, Lane, Led, Protocols, Welcome, hear, say};
 use crate::peers::inbox::Inbox;
 use crate::peers::membership::{Mark, Member, NodeId};
 use crate::peers::outbox::Outbox;
@@ -232,6 +232,7 @@ impl PeerDoor {
         let leader = |group| Some((group, NodeId(self.peers.leaders.of(group)?.0)));
         let groups_count = self.peers.leaders.groups().count() - 1;
         let groups_count = u32::try_from(groups_count).expect("groups are numbered with 32 bits");
+        let shown = self.peers.leaders.shown();
         About {
             cluster: Some((*self.peers.membership).clone()),
             zone: self.peers.zone.to_string(),
@@ -242,6 +243,9 @@ impl PeerDoor {
             is_resting: self.health.shards().iter().any(|shard| shard.groups.is_resting),
             conditions: self.health.conditions(),
             tier: self.health.tier().place(),
+            led: shown.iter().flat_map(|shard| &shard.led).map(Led::from).collect(),
+            copied: shown.iter().filter_map(|shard| Some(shard.copied?.0)).collect(),
+            proof: self.peers.proof.clone(),
             ..About::new(NodeId(self.peers.me.0), self.peers.identity.fingerprint(), groups_count)
         }
     }

@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::door::ACCEPT_PAUSE;
+use super::join::Join;
 use super::strangers::Strangers;
 use crate::listen_address::bind;
 use crate::log;
@@ -51,14 +52,28 @@ impl Founding {
         let failed = |error: io::Error| format!("cannot wait for a cluster on {address}: {error}");
         let (id, key) = (NodeId(directory.replica_id().0), identity.fingerprint());
         let (zone, tier) = (zone.to_owned(), tier.map(str::to_owned));
-        let about = About { has_data, zone, tier, ..About::new(id, key, directory.placement.groups_count) };
-        let code = if address.ip().is_loopback() { None } else { Some(JoinCode::new(key).map_err(failed)?) };
+        let join = Join::of(settings)?;
+        let secret = join.as_ref().and_then(|join| join.secret.as_ref());
+        let proof = secret.map(|secret| secret.proof(key));
+        let about = About { has_data, proof, zone, tier, ..About::new(id, key, directory.placement.groups_count) };
+        let code = match secret {
+            Some(secret) => Some(secret.code(key)),
+            None if address.ip().is_loopback() => None,
+            None => Some(JoinCode::new(key).map_err(failed)?),
+        };
         let shards_count = directory.placement.shards_count;
         let waiting = Waiting { about, shards_count, data: data.clone(), identity: Arc::clone(identity), code };
         let (address, mut listeners) = bind(address, 1).map_err(failed)?;
         let listener = listeners.pop().expect("one was asked for");
         tracing::info!(%address, node = %id, "waiting to become part of a cluster");
         let code = code.map(|code| format!("{code}@")).unwrap_or_default();
+        if let Some(join) = join {
+            join.begin(id).map_err(failed)?;
+            log::print(format!(
+                "node {id} waits on {address} for the others of --join\nfor `millrace cluster add` or `replace` it is {code}{address}\n"
+            ));
+            return Ok(Self { waiting, address, listener });
+        }
         let text = if has_data {
             format!("serves alone, and waits on {address} for others: start them with new directories, then run")
         } else {

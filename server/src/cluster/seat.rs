@@ -16,7 +16,7 @@ use crate::peers::membership::{Member, Membership};
 /// Where a node waits, as its operator writes it.
 #[derive(Debug, Clone)]
 pub(super) struct Seat {
-    code: Option<JoinCode>,
+    pub(super) code: Option<JoinCode>,
     pub(super) address: String,
 }
 

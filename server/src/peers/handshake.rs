@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use engine::shard::GroupLed;
 use engine::wire::Parcel;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -136,6 +137,33 @@ pub(crate) struct About {
     /// The name of the place where its tier is; empty when it has none, and none while it does not know.
     #[serde(default)]
     pub(crate) tier: Option<String>,
+    /// The groups that it leads and serves.
+    #[serde(default)]
+    pub(crate) led: Vec<Led>,
+    /// Those that it copies from another node.
+    #[serde(default)]
+    pub(crate) copied: Vec<u32>,
+    /// That it has the secret of `--join`.
+    pub(crate) proof: Option<String>,
+}
+
+/// See [`GroupLed`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Led {
+    pub(crate) group: u32,
+    pub(crate) term: u64,
+    pub(crate) lag_entries: u64,
+    pub(crate) lag_ms: u64,
+    pub(crate) disks: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) goes_to: Option<NodeId>,
+}
+
+impl From<&GroupLed> for Led {
+    fn from(&GroupLed { id, term, lag_entries, lag_us, disks_count, goes_to }: &GroupLed) -> Self {
+        let goes_to = goes_to.map(|node| NodeId(node.0));
+        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, disks: disks_count, goes_to }
+    }
 }
 
 impl About {
@@ -157,6 +185,9 @@ impl About {
             is_resting: false,
             conditions: Vec::new(),
             tier: None,
+            led: Vec::new(),
+            copied: Vec::new(),
+            proof: None,
         }
     }
 }

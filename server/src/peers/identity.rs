@@ -10,6 +10,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
+use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
@@ -35,6 +36,46 @@ pub(crate) struct Fingerprint([u8; 32]);
 pub(crate) struct JoinCode {
     half_fingerprint: [u8; 16],
     secret: [u8; 16],
+}
+
+/// What nodes have in common that find together by themselves (`millrace serve --join`).
+#[derive(Clone)]
+pub(crate) struct JoinSecret(hmac::Key);
+
+impl JoinSecret {
+    /// That in a file, if one is named.
+    ///
+    /// # Errors
+    /// When it cannot be read, or could be guessed. The text is for the operator.
+    pub(crate) fn read(file: &Path) -> Result<Option<Self>, String> {
+        if file.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let refused = |why: &dyn fmt::Display| format!("join-secret-file is {}: {why}", file.display());
+        let secret = std::fs::read(file).map_err(|error| refused(&error))?;
+        if secret.trim_ascii().len() < SECRET_BYTES_MIN {
+            return Err(refused(&format!(
+                "it needs {SECRET_BYTES_MIN} random characters at least, as `openssl rand -hex 32` makes them"
+            )));
+        }
+        Ok(Some(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.trim_ascii()))))
+    }
+
+    /// The code of the node with this key.
+    #[must_use]
+    pub(crate) fn code(&self, of: Fingerprint) -> JoinCode {
+        JoinCode { half_fingerprint: half(of), secret: self.sign(b"code", of) }
+    }
+
+    /// What that node may show to anybody. It is of no use to who lacks its key.
+    #[must_use]
+    pub(crate) fn proof(&self, of: Fingerprint) -> String {
+        URL_SAFE_NO_PAD.encode(self.sign(b"proof", of))
+    }
+
+    fn sign(&self, purpose: &[u8], node: Fingerprint) -> [u8; 16] {
+        *hmac::sign(&self.0, &[purpose, &node.0].concat()).as_ref().first_chunk().expect("half of 32 bytes")
+    }
 }
 
 impl Identity {
@@ -150,6 +191,8 @@ impl FromStr for JoinCode {
 
 /// In all certificates: nobody looks at names.
 pub(crate) const SERVER_NAME: &str = "millrace";
+/// Anybody can try guesses against a proof.
+const SECRET_BYTES_MIN: usize = 32;
 const FILE: &str = "node.pem";
 
 #[cfg(test)]

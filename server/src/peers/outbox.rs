@@ -75,6 +75,7 @@ impl Outbox {
             if let Some(parcel) = next {
                 let plain_bytes = parcel.bytes();
                 let sent_bytes = packer.write(&mut out, parcel).await?;
+                self.sent.count.add(1);
                 self.sent.plain_bytes.add(plain_bytes as u64);
                 self.sent.bytes.add(sent_bytes as u64);
                 self.bytes.set(self.bytes.get().saturating_sub(plain_bytes));

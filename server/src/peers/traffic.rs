@@ -16,6 +16,8 @@ pub(crate) struct Traffic(BTreeMap<ReplicaId, Arc<Sent>>);
 /// Bytes of messages to one node.
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
+    /// How many they were.
+    pub(super) count: Counter,
     /// As they went.
     pub(super) bytes: Counter,
     /// As they were before they were compressed.
@@ -50,7 +52,8 @@ pub(crate) fn render(page: &mut String, fronts: &[Arc<Traffic>]) {
 
 type Row = (&'static str, &'static str, fn(&Sent) -> &Counter);
 
-const ROWS: [Row; 2] = [
+const ROWS: [Row; 3] = [
+    ("millrace_peer_sent_messages_total", "Messages to another node.", |sent| &sent.count),
     ("millrace_peer_sent_bytes_total", "Bytes of messages to another node, as they went.", |sent| &sent.bytes),
     ("millrace_peer_plain_bytes_total", "Bytes of the same messages before some of them were compressed.", |sent| {
         &sent.plain_bytes

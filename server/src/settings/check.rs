@@ -1,6 +1,7 @@
 //! Settings that are well written and yet make no sense, alone or together.
 
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
+use crate::peers::identity::JoinSecret;
 use crate::size::ByteSize;
 
 impl Settings {
@@ -21,6 +22,7 @@ impl Settings {
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
         }
+        self.check_join()?;
         self.check_tls()?;
         if !api::json::is_location(&self.location) {
             return Err(format!(
@@ -79,6 +81,20 @@ impl Settings {
                 .to_owned());
         }
         Ok(())
+    }
+
+    fn check_join(&self) -> Result<(), String> {
+        let has_secret = JoinSecret::read(&self.join_secret_file)?.is_some();
+        let why = match self.peer_listen.get() {
+            _ if self.join.is_empty() => return Ok(()),
+            _ if !matches!(self.joined().len(), 3 | 5) => "must name three nodes or five, this one among them",
+            None => "takes --peer-listen, with the address of this node",
+            Some(address) if !address.ip().is_loopback() && !has_secret => {
+                "takes --join-secret-file, with the same secret on all nodes: else anybody could be one of them"
+            }
+            Some(_) => return Ok(()),
+        };
+        Err(format!("join is `{}`, and {why}", self.join))
     }
 
     /// The engine's own, which would come when the port is taken already.
