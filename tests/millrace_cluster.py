@@ -1,6 +1,8 @@
 """Starts a cluster of real `millrace` processes on free loopback ports, and does to its nodes what a bad day does."""
 
+import contextlib
 import json
+import os
 import pathlib
 import signal
 import subprocess
@@ -60,13 +62,18 @@ class Cluster:
                 drained = self.command("drain", "--data", node.data, other.peer)
                 assert drained.returncode == 0, drained
 
-    def status(self):
+    def status(self, *arguments):
         """What `cluster status --json` says, asked of a node that answers."""
         for node in filter(Millrace.alive, self.nodes):
-            asked = self.command("status", "--json", node.peer)
+            asked = self.command("status", "--json", *arguments, node.peer)
             if asked.stdout:
                 return json.loads(asked.stdout)
         return {"verdict": "nobody answers", "nodes": []}
+
+    def leads(self, node, stream):
+        """Whether a node leads the group of a stream, given as BASIN/STREAM."""
+        status = self.status("--stream", stream)
+        return any(each["address"] == node.peer and each["id"] == status["groups"][0]["leader"] for each in status["nodes"])
 
     def wait(self, nodes=None):
         """Returns when these nodes are ready."""
@@ -91,6 +98,25 @@ class Cluster:
             logs = "\n".join(node.log_end(1500) for node in self.nodes)
             said = "\n".join(self.command("status", node.peer).stdout for node in self.nodes)
             raise RuntimeError(f"not ready after {READY_SECONDS_MAX} s:\n{said}\n{logs}")
+
+    def fault(self, node, fault):
+        """From its next start on a node has a fault (engine/src/driver/faults.rs) while there is the file that this returns."""
+        switch = pathlib.Path(f"{node.data}.{fault.replace(':', '-').replace('=', '-')}")
+        node.binary = os.environ["MILLRACE_FAULTS_BIN"]
+        node.environment["MILLRACE_FAULTS"] = node.environment.get("MILLRACE_FAULTS", "") + f"{fault}:while={switch},"
+        return switch
+
+    @contextlib.contextmanager
+    def balancer(self):
+        """One endpoint for all nodes. It prefers them in their order."""
+        listen = f"127.0.0.10:{millrace_process.free_port()}"
+        command = [millrace_process.ROOT / "scripts" / "balancer", listen, *(f"{node.host}:{node.port}" for node in self.nodes)]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as balancer:
+            try:
+                assert balancer.stdout.readline().startswith(b"listening")
+                yield f"http://{listen}"
+            finally:
+                balancer.kill()
 
     def pause(self, node, seconds):
         """The whole process stops, and goes on as if nothing had been."""

@@ -45,17 +45,19 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--driver", default="auto")
     parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--deeds", nargs="+", default=[], help="only these, by turns: kill, cut, slow, stall, pause, stop")
     parser.add_argument("--keep", action="store_true", help="keep the directories of a run that passed")
     options = parser.parse_args()
 
     folder = pathlib.Path(tempfile.mkdtemp(prefix="millrace-cluster-"))
     run = Run(Cluster(folder, options.driver, ARGUMENTS, options.nodes), random.Random(options.seed))
-    if faulty := os.environ.get("MILLRACE_FAULTS_BIN"):
+    if os.environ.get("MILLRACE_FAULTS_BIN"):
         DEEDS[1:1] = FAULTS
         for node in run.cluster.nodes:
-            node.binary = faulty
-            plan = (f"{fault}:while={node.data}.{deed}" for deed, fault in FAULTS.items())
-            node.environment["MILLRACE_FAULTS"] = ",".join(plan)
+            node.faults = {deed: run.cluster.fault(node, fault) for deed, fault in FAULTS.items()}
+    if unknown := set(options.deeds) - set(DEEDS):
+        parser.error(f"cannot do {unknown}: there are {set(DEEDS)}")
+    DEEDS[:] = options.deeds or DEEDS
     passed = failed = 0
     with run.cluster:
         try:
@@ -128,7 +130,7 @@ class Run(crash.Run):
         elif deed == "pause":
             self.cluster.pause(victim, 2 + 2 * self.rng.random())
         elif deed in FAULTS:
-            fault = pathlib.Path(f"{victim.data}.{deed}")
+            fault = victim.faults[deed]
             fault.touch()
             time.sleep(2 + 2 * self.rng.random())
             fault.unlink()

@@ -22,6 +22,8 @@ from millrace_cluster import Cluster
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
 # So many that each node leads some of them.
 STREAMS = [f"s{number}" for number in range(24)]
+# A node whose disk has stood still twice, as on a busy machine, is given nothing to lead for a minute.
+LEAD_SECONDS = 90
 
 
 @pytest.fixture
@@ -161,16 +163,15 @@ def stop_each_under_load(cluster, through, names):
         pipeline.start()
     reader = raw_http.Session.read(through.stream(names[5]), timeout=30, seq_num=0)
     assert reader.read_head() == 200
-    wait_until(lambda: leads(cluster)[0] > 15)
+    wait_until(lambda: leads(cluster)[0] > 15, LEAD_SECONDS)
     for at, node in enumerate(cluster.nodes[1:], 1):
-        led = leads(cluster)[at]
         with Crowd(raw_http.Basin(node.target, through.name).stream(names[at])):
-            wait_until(lambda: leads(cluster)[at] > led)
+            wait_until(lambda: cluster.leads(node, f"{through.name}/{names[at]}"), LEAD_SECONDS)
             assert node.terminate() == 0
             time.sleep(0.3)
             node.spawn()
             all_is_well(cluster)
-            wait_until(lambda: leads(cluster)[at] > 0)
+            wait_until(lambda: leads(cluster)[at] > 0, LEAD_SECONDS)
     for pipeline in pipelines:
         pipeline.stop()
     for pipeline in pipelines:
@@ -406,7 +407,7 @@ def test_the_operator_says_who_leads(cluster):
     through.create_basin(name=through.name)
     data, ids = ["--data", str(second.data)], [node["id"] for node in cluster.status()["nodes"]]
     with Writer(through) as writer:
-        wait_until(lambda: leads(cluster)[0] > 15)
+        wait_until(lambda: leads(cluster)[0] > 15, LEAD_SECONDS)
         assert "leads nothing" in cluster.command("drain", *data, ids[0]).stdout
         taken = writer.count
         wait_until(lambda: writer.count > taken + 200)
@@ -419,12 +420,53 @@ def test_the_operator_says_who_leads(cluster):
         time.sleep(1)
         first.spawn()
         all_is_well(cluster)
-        wait_until(lambda: leads(cluster)[0] > 0)
+        wait_until(lambda: leads(cluster)[0] > 0, LEAD_SECONDS)
         assert not cluster.status()["nodes"][0]["is_drained"]
         # A single group, against the will of its clients.
         wait_until(lambda: moves(cluster, data, ids[2]), 40)
         assert "there is no group" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
     writer.prove(third)
+
+
+def test_status_and_metrics_say_how_each_group_is(cluster):
+    first, _, third = cluster.nodes
+    stream = raw_http.Account(first.target).create_basin().create_stream()
+    assert stream.append("x").status == 200 and stream.tail()["seq_num"] == 1
+    figures = lambda: [(group["disks"], group["lag_entries"], group["lag_ms"]) for group in cluster.status()["groups"]]
+    of_all = lambda name: sum(node.metric(name) for node in cluster.nodes)
+    wait_until(lambda: figures() == [(3, 0, 0)] * 31)
+    for stage in ("own_disk", "quorum", "barrier"):
+        wait_until(lambda: of_all(f'millrace_replication_seconds_count{{stage="{stage}"') > 0)
+    assert 0 < of_all("millrace_peer_round_trip_seconds") < 30
+    third.kill()
+    wait_until(lambda: figures() == [(2, 0, 0)] * 31)
+    assert cluster.command("status", "--groups", first.peer).stdout.split("disks\n")[1].split("\n\n")[0].count("\n") == 30
+
+
+def test_nodes_with_the_same_secret_find_together_by_themselves(tmp_path):
+    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
+    first, _, third = cluster.nodes
+    try:
+        for node, secret in zip(cluster.nodes, "aab"):
+            node.data.with_suffix(".secret").write_text(secret * 32)
+            node.arguments += ["--join", ",".join(each.peer for each in cluster.nodes), "--join-secret-file", node.data.with_suffix(".secret")]
+            node.spawn()
+        wait_until(lambda: f"{third.peer} has another secret" in first.log_end())
+        third.kill()
+        third.data.with_suffix(".secret").write_text("a" * 32)
+        third.spawn()
+        all_is_well(cluster)
+        # With the same settings and an empty disk it founds nothing, and is let in by the operator alone.
+        first.kill()
+        shutil.rmtree(first.data)
+        first.spawn()
+        wait_until(lambda: "some of them belong to cluster" in first.log_end())
+        seat = first.log_end().rsplit("`replace` it is ", 1)[1].split()[0]
+        replaced = cluster.command("replace", "--data", third.data, first.peer, seat)
+        assert replaced.returncode == 0, replaced
+        all_is_well(cluster)
+    finally:
+        cluster.__exit__()
 
 
 def test_a_lost_node_is_replaced_while_the_others_serve(cluster):

@@ -6,6 +6,9 @@ trim. Then, for places in that log: an image of what had been flushed by then, a
 mounted, a server starts on it, and every append acknowledged by then must be there. So a sync that is missing, or comes
 after its acknowledgement, shows. As a control the disk also forgets the last flushes: that must be noticed.
 
+Then the same below a follower of a cluster whose third node is down. The leader stays away afterwards: what the other two
+serve, the follower has kept.
+
   tests/power/power.py --driver inline --cuts 12 --seed 1      what CI runs, where root, /dev/fuse and loop devices are
   tests/power/power.py --possible                              whether they are; else why not, and status 1
 
@@ -13,10 +16,12 @@ The seed fixes places and sectors; what is written there stays the machine's own
 """
 
 import argparse
+import contextlib
 import os
 import pathlib
 import random
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,6 +34,7 @@ sys.path[:0] = [str(TESTS), str(TESTS / "crash")]
 import crash  # noqa: E402
 import disk  # noqa: E402
 import raw_http  # noqa: E402
+from millrace_cluster import Cluster  # noqa: E402
 from millrace_process import Millrace, binary  # noqa: E402
 
 DISK_BYTES = 160 << 20
@@ -50,6 +56,7 @@ def main():
     parser.add_argument("--driver", default="auto")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--cuts", type=int, default=12)
+    parser.add_argument("--follower-cuts", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=8, help="how long clients append")
     parser.add_argument("--possible", action="store_true")
     options = parser.parse_args()
@@ -82,6 +89,8 @@ def main():
         for place in places:
             check(f"the power is cut at {place}", cut_at, folder, cut, place, history, options.driver, rng)
         check("a disk that forgets flushes is noticed", forget, folder, disk.PowerCut(live), history, options.driver, rng)
+        if options.follower_cuts:
+            check("the power of a follower is cut", cut_follower, folder / "cluster", options, rng)
     print(f"{tally['passed']} passed, {tally['failed']} failed")
     return 1 if tally["failed"] else 0
 
@@ -99,6 +108,8 @@ class History:
         # stream -> (place when it was sent, point)
         self.trims = {name: [] for name in STREAMS}
         self.problems = []
+        # Full, or being emptied: it comes again.
+        self.may_fail = {429, 502}
 
     def place(self):
         return len(self.live.log)
@@ -107,7 +118,45 @@ class History:
 def append(live, history, options, rng):
     server = Millrace(live.root / "data", options.driver, ARGUMENTS)
     server.log_path = live.folder / "server.log"
-    server.start()
+    return load(server.start(), history, options.seconds, rng)
+
+
+def cut_follower(folder, options, rng):
+    cluster = Cluster(folder, options.driver, ARGUMENTS)
+    leader, follower, behind = cluster.nodes
+    with disk.Disk(folder / "disk", DISK_BYTES) as live:
+        live.format_and_mount()
+        follower.data, history = live.root / "data", History(live)
+        # The only majority is gone whenever this disk stands still.
+        history.may_fail.add(503)
+        with cluster:
+            cluster.lead_by(leader)
+            behind.kill_running()
+            note = load(leader, history, options.seconds / 2, rng)
+        cut = disk.PowerCut(live)
+    as_it_was = behind.data.rename(folder / "behind")
+
+    @contextlib.contextmanager
+    def serve(data, _driver):
+        follower.data = data
+        shutil.copytree(as_it_was, behind.data)
+        try:
+            follower.spawn()
+            behind.spawn()
+            cluster.wait([follower, behind])
+            yield follower
+        finally:
+            cluster.__exit__()
+            shutil.rmtree(behind.data)
+
+    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(options.follower_cuts)):
+        cut_at(folder, cut, place, history, options.driver, rng, serve=serve)
+    return f"{options.follower_cuts} times; {note}"
+
+
+def load(server, history, seconds, rng):
+    """Clients append, and then the server is killed."""
+    live = history.live
     basin = raw_http.Account(server.target).create_basin(name="power-basin")
     for name in STREAMS:
         basin.create_stream(name=name)
@@ -120,7 +169,7 @@ def append(live, history, options, rng):
     ]
     for worker in crew:
         worker.start()
-    time.sleep(options.seconds)
+    time.sleep(seconds)
     metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
     checkpoints = next(line.split()[-1] for line in metrics.splitlines() if line.startswith("millrace_shard_checkpoints_total{"))
     server.kill()
@@ -150,27 +199,26 @@ def client(basin, name, number, history, rng, stop):
                 if count % 8 == 0 and count > KEPT_COUNT:
                     history.trims[name].append((history.place(), starts[-KEPT_COUNT]))
                     stream.trim(starts[-KEPT_COUNT])
-            # Full, or being emptied: it comes again.
-            elif answer.status not in (429, 502):
+            elif answer.status not in history.may_fail:
                 history.problems.append(f"an append is answered {answer}")
         except (OSError, EOFError, raw_http.http.client.HTTPException):
             return
 
 
-def cut_at(folder, cut, place, history, driver, rng, shown=None):
+def alone(data, driver):
+    server = Millrace(data, driver, ARGUMENTS)
+    server.log_path = data.parent.with_name("cut.log")
+    server.log_path.unlink(missing_ok=True)
+    return server
+
+
+def cut_at(folder, cut, place, history, driver, rng, shown=None, serve=alone):
     """`shown`: where the disk's memory ends, when that is before what it promised."""
     image = folder / "image"
     cached = cut.write_image(image, place if shown is None else shown, rng)
-    with disk.Mounted(image, folder / "root") as root:
-        server = Millrace(root / "data", driver, ARGUMENTS)
-        server.log_path = folder / "cut.log"
-        server.log_path.unlink(missing_ok=True)
-        server.start()
-        try:
-            basin = raw_http.Basin(server.target, "power-basin")
-            found = {name: read(basin.stream(name)) for name in STREAMS}
-        finally:
-            server.kill()
+    with disk.Mounted(image, folder / "root") as root, serve(root / "data", driver) as server:
+        basin = raw_http.Basin(server.target, "power-basin")
+        found = {name: read(basin.stream(name)) for name in STREAMS}
     count = 0
     for name in STREAMS:
         trimmed = max((point for at, point in history.trims[name] if at <= place), default=0)

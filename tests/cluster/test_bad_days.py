@@ -1,0 +1,137 @@
+"""One node has a bad day: an old copy of its directory, a wrong clock, a full log, no link to the others. It says so, and clients lose nothing."""
+
+import os
+import shutil
+import time
+
+import pytest
+
+import raw_http
+from millrace_cluster import Cluster
+from test_cluster import ARGUMENTS, Writer, all_is_well, leads, wait_until
+
+DAY_SECONDS = 86_400
+makes_faults = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """One that is not started yet."""
+    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
+    yield cluster
+    cluster.__exit__()
+
+
+def new_basin(node):
+    return raw_http.Account(node.target).create_basin(name="some-basin")
+
+
+def said(cluster, node):
+    return cluster.command("status", node.peer).stdout
+
+
+def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, tmp_path):
+    """With its vote a node would lead that lacks what was acknowledged."""
+    first, restored, behind = cluster.start().nodes
+    writer = Writer(new_basin(first))
+    assert restored.terminate() == 0
+    shutil.copytree(restored.data, tmp_path / "copy")
+    restored.spawn()
+    all_is_well(cluster)
+    assert behind.terminate() == 0
+    for _ in range(100):
+        writer.append()
+    first.kill()
+    restored.kill()
+    shutil.rmtree(restored.data)
+    shutil.move(tmp_path / "copy", restored.data)
+    for node in (restored, behind):
+        node.spawn()
+    time.sleep(4)
+    assert not cluster.ready(behind), "two that lack it serve without the one that has it"
+    wait_until(lambda: "is an old copy" in restored.log_end(20_000))
+    first.spawn()
+    all_is_well(cluster)
+    first.kill()
+    cluster.wait([restored, behind])
+    writer.prove(restored)
+
+
+def test_directories_that_are_moved_while_their_nodes_are_down_are_no_old_copies(cluster, tmp_path):
+    writer = Writer(new_basin(cluster.start().nodes[0]))
+    writer.append()
+    for node in cluster.nodes:
+        node.kill()
+    for node in cluster.nodes:
+        shutil.move(node.data, tmp_path / "before")
+        shutil.copytree(tmp_path / "before", node.data)
+        shutil.rmtree(tmp_path / "before")
+        node.spawn()
+    all_is_well(cluster)
+    writer.prove(cluster.nodes[1])
+    assert not any("old copy" in node.log_end(20_000) for node in cluster.nodes)
+
+
+@makes_faults
+@pytest.mark.parametrize("from_its_start", [False, True])
+def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
+    wrong = cluster.nodes[0]
+    fault = cluster.fault(wrong, f"clock:ahead={30 * DAY_SECONDS}")
+    stream = new_basin(cluster.start().nodes[0]).create_stream({"retention_policy": {"age": DAY_SECONDS}})
+    assert stream.append("before").status == 200
+    cluster.lead_by(wrong)
+    if from_its_start:
+        wrong.kill()
+    fault.touch()
+    if from_its_start:
+        wrong.spawn()
+        wait_until(lambda: leads(cluster)[1:] == [0, 0])
+    time.sleep(3)
+    assert stream.append("after").status == 200
+    records = stream.read(seq_num=0).json()["records"]
+    assert [record["body"] for record in records] == ["before", "after"]
+    assert abs(records[1]["timestamp"] / 1000 - time.time()) < 60
+    wait_until(lambda: "s ahead of the other nodes" in said(cluster, wrong))
+    assert wrong.metric("millrace_peer_clock_ahead_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
+    fault.unlink()
+    all_is_well(cluster)
+
+
+def test_a_node_whose_log_is_full_holds_up_nobody(cluster):
+    small, other, third = cluster.nodes
+    roomy, small.arguments = small.arguments, [*small.arguments[:-1], "112MiB"]
+    basin = new_basin(cluster.start().nodes[0])
+    writer = Writer(basin)
+    large, status = basin.create_stream(name="large"), cluster.status("--stream", "some-basin/large")
+    wait_until(lambda: cluster.command("move-leader", "--data", small.data, str(status["groups"][0]["group"]), small.peer).returncode == 0)
+    for _ in range(200):
+        wait_until(lambda: large.append("x" * 900_000).status == 200)
+    wait_until(lambda: leads(cluster)[0] == 0)
+    assert "its log is full" in said(cluster, other)
+    wait_until(lambda: cluster.status("--stream", "some-basin/large")["groups"][0]["disks"] == 2)
+    for _ in range(100):
+        writer.append()
+    small.kill_running()
+    small.arguments = roomy
+    small.spawn()
+    all_is_well(cluster)
+    third.kill()
+    cluster.wait([small, other])
+    writer.prove(small)
+
+
+@makes_faults
+def test_a_node_that_is_cut_off_promises_nothing_and_tells_nothing_old(cluster):
+    alone, other, _ = cluster.nodes
+    cut = cluster.fault(alone, "peers:cut")
+    there = new_basin(cluster.start().nodes[0]).create_stream(name="s")
+    elsewhere = raw_http.Basin(other.target, "some-basin").stream("s")
+    cluster.lead_by(alone)
+    cut.touch()
+    wait_until(lambda: elsewhere.append("elsewhere", match_seq_num=0).status in (200, 412))
+    assert there.send("GET", "/records/tail").status in (502, 503)
+    assert there.append("there").status in (502, 503)
+    assert [raw_http.request(alone.target, "GET", path).status for path in ("/livez", "/readyz")] == [200, 503]
+    cut.unlink()
+    all_is_well(cluster)
+    assert [record["body"] for record in there.read(seq_num=0).json()["records"]] == ["elsewhere"]

@@ -1,0 +1,97 @@
+"""Clients that know one endpoint, a TCP balancer on /readyz, while the node behind it goes: S2's own SDKs, and the checker of histories."""
+
+import asyncio
+import os
+import subprocess
+import time
+from datetime import timedelta
+
+import pytest
+from s2_sdk import S2, AppendInput, Endpoints, Record, Retry, SeqNum
+
+import millrace_process
+import raw_http
+from millrace_cluster import Cluster
+from test_cluster import ARGUMENTS, all_is_well, cluster  # noqa: F401
+
+RECORDS_COUNT = 300
+
+
+def bodies(stream):
+    return [record["body"] for record in stream.read(seq_num=0).json()["records"]]
+
+
+def prove(stream, acked):
+    """Each is where it was told to be. What was under way when the node died is sent again, and may be there once more."""
+    stored = bodies(stream)
+    assert [stored[seq_num] for seq_num in acked] == [str(number) for number in range(RECORDS_COUNT)]
+    assert acked == sorted(acked) and len(stored) <= RECORDS_COUNT + 2
+
+
+async def test_the_python_sdk_goes_on_when_its_node_is_killed(cluster):
+    with cluster.balancer() as target:
+        basin = raw_http.Account(target).create_basin()
+        plain = basin.create_stream()
+        retry = Retry(max_attempts=10, min_base_delay=timedelta(milliseconds=100))
+        async with S2("any", endpoints=Endpoints(account=target, basin=target), retry=retry) as client:
+            stream, acked = client.basin(basin.name).stream(plain.name), []
+
+            async def follow():
+                seen = []
+                async for batch in stream.read_session(start=SeqNum(0), clamp_to_tail=True):
+                    seen += [record.body.decode() for record in batch.records]
+                    if seen[-1:] == [str(RECORDS_COUNT - 1)]:
+                        return seen
+
+            reader = asyncio.create_task(follow())
+            async with stream.append_session() as session:
+                for number in range(RECORDS_COUNT):
+                    ticket = await session.submit(AppendInput(records=[Record(body=b"%d" % number)]))
+                    if number == RECORDS_COUNT // 3:
+                        await asyncio.to_thread(serving(cluster).kill_running)
+                    acked.append((await ticket).start.seq_num)
+            assert await reader == bodies(plain)
+        prove(plain, acked)
+
+
+def test_the_typescript_sdk_goes_on_when_its_node_is_killed(cluster):
+    with cluster.balancer() as target:
+        basin = raw_http.Account(target).create_basin()
+        stream, acked = basin.create_stream(), []
+        command = ["node", millrace_process.ROOT / "tests" / "node" / "count.mjs", basin.name, stream.name, str(RECORDS_COUNT)]
+        with subprocess.Popen(["timeout", "60", *command], env=os.environ | {"S2_TARGET": target}, stdout=subprocess.PIPE) as client:
+            for line in client.stdout:
+                acked.append(int(line))
+                if len(acked) == RECORDS_COUNT // 10:
+                    serving(cluster).kill_running()
+        assert client.returncode == 0
+        prove(stream, acked)
+
+
+def serving(cluster):
+    return next(node for node in cluster.nodes if node.metric("millrace_sessions") > 0)
+
+
+@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
+def test_what_clients_see_is_linearizable_whatever_becomes_of_their_node(tmp_path):
+    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
+    first, second, _ = cluster.nodes
+    cut, slow = cluster.fault(first, "peers:cut"), cluster.fault(second, "sync:slow=8")
+    with cluster, cluster.balancer() as target:
+        command = [millrace_process.binary(), "verify", "--endpoint", target, "--duration", "25s", "--seed", "1"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as verify:
+            time.sleep(3)
+            for fault in (cut, slow):
+                fault.touch()
+                time.sleep(2)
+                fault.unlink()
+            cluster.pause(second, 3)
+            for end in (millrace_process.Millrace.kill_running, millrace_process.Millrace.terminate):
+                for node in cluster.nodes:
+                    end(node)
+                    time.sleep(0.5)
+                    node.spawn()
+                    all_is_well(cluster)
+            printed = verify.communicate(timeout=150)[0]
+        print(printed)
+        assert verify.returncode == 0 and "verdict: consistent" in printed
