@@ -57,13 +57,24 @@ macro_rules! mutations {
                         | Self::ToldAheadForgotten
                         | Self::FateToldEarly
                         | Self::OtherTermTaken
+                        | Self::ZombieChunkCounted
+                        | Self::StaleListTrusted
                 )
             }
 
             /// Whether it takes a tier to see it.
             #[must_use]
             pub const fn is_of_tier(self) -> bool {
-                matches!(self, Self::RecycledBeforeStored | Self::ChunkLacksFrame | Self::AnsweredBeforeThrough)
+                matches!(
+                    self,
+                    Self::RecycledBeforeStored
+                        | Self::ChunkLacksFrame
+                        | Self::AnsweredBeforeThrough
+                        | Self::ZombieChunkCounted
+                        | Self::StaleListTrusted
+                        | Self::MergeDropsLast
+                        | Self::ExpiredFromTier
+                )
             }
 
             /// What is wrong with it, in a sentence.
@@ -133,6 +144,10 @@ mutations! {
     TableTooSoon, "table-too-soon", "shard/tables.rs", "A table is made of a segment in which the log may go on after a crash";
     MovedForgotten, "moved-forgotten", "shard/tables/sweep.rs", "After a crash a search does not look into a segment that frames were moved to before";
     AnsweredBeforeThrough, "answered-before-through", "shard/tier/through.rs", "Appends to Standard streams are acknowledged before the tier has them";
+    ZombieChunkCounted, "zombie-chunk-counted", "shard/tier.rs", "A leader that was deposed while it stored a chunk counts it all the same";
+    StaleListTrusted, "stale-list-trusted", "shard/tier/collect.rs", "Strays are found by a list of chunks that lacks the newest one";
+    MergeDropsLast, "merge-drops-last", "shard/tier/merge.rs", "A merged chunk lacks the last of those whose place it takes";
+    ExpiredFromTier, "expired-from-tier", "shard/expired.rs", "Records that the tier has are served though they have expired";
     RecycledBeforeStored, "recycled-before-stored", "shard/tier.rs", "The log lets go of records that the tier does not have yet";
     ChunkLacksFrame, "chunk-lacks-frame", "read/cut.rs", "A chunk lacks the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "log/space.rs", "A segment that could not be made is written to";

@@ -346,6 +346,10 @@ pub struct ShardStats {
     pub tier_reads_total: u64,
     /// Bytes of segments that are written, and not in the tier as a whole.
     pub tier_waiting_bytes: u64,
+    /// Age of the oldest records that the tier may lack: so much is lost with all disks. The driver works it out when it is asked.
+    pub tier_lag_seconds: u64,
+    /// Since when it lacks them, on the clock of [`Now::mono_us`].
+    pub tier_lacks_since_us: Option<u64>,
     /// Whether there is a tier.
     pub has_tier: bool,
     /// How its groups are led, and how far their other replicas are.
@@ -657,6 +661,7 @@ impl Shard {
             log_bytes_used: log_bytes_max.saturating_sub(usage.room_bytes.saturating_sub(moving_bytes)),
             log_full: u64::from(!self.has_space(usage.room_bytes, append::Purpose::Data)),
             tier_waiting_bytes: self.tier_waiting_bytes(),
+            tier_lacks_since_us: self.tier.lacks_since_us(),
             has_tier: self.config.has_tier,
             steps_total: self.work.steps_total(),
             longest_steps: LongestSteps { work: self.work.longest(), ..LongestSteps::default() },

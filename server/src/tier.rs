@@ -14,7 +14,6 @@ use engine::driver::{TierDesk, TierOrder};
 use engine::event::{CatalogPart, Cut, Looked, Merge, ReadFailure, Stored, TierDone, TierJob, WriteThrough};
 use model::config::MeteredClass;
 use model::{GroupId, ShardId, StreamId};
-use ring::rand::{SecureRandom, SystemRandom};
 use rustix::fs::{FallocateFlags, fallocate};
 use tiering::bucket::{Bucket, BufWriter, Unfit, note_name};
 use tiering::disk_cache::DiskCache;
@@ -26,6 +25,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
+use crate::peers::identity::random;
 use crate::settings::Settings;
 pub(crate) use crate::tier::claim::Claim;
 use crate::tier::contents::{PARTS, for_each};
@@ -71,11 +71,15 @@ impl Tier {
         let refused = |why: String| format!("tier is `{}`: {why}", settings.tier);
         let bucket = Bucket::open(&settings.tier).map_err(refused)?;
         let express = open_express(&settings.tier_express)?;
+        if express.iter().enumerate().any(|(at, zone)| express[..at].iter().any(|other| zone.is_same_as(other))) {
+            return Err(format!(
+                "tier-express is `{}`, which names a bucket twice: it would count for two zones. Name three, or a single one",
+                settings.tier_express
+            ));
+        }
         let threads = Builder::new_multi_thread().worker_threads(THREADS).thread_name("tier").enable_all().build();
         let threads = threads.map_err(|error| format!("cannot start the threads of the tier: {error}"))?;
-        let mut random = [0; 8];
-        SystemRandom::new().fill(&mut random).map_err(|_| "the system gives no random numbers".to_owned())?;
-        let random = format!("{:016x}", u64::from_le_bytes(random));
+        let random = format!("{:016x}", u64::from_le_bytes(random().map_err(|error| error.to_string())?));
         let probe = format!("probe/{random}");
         let is_there = |bucket: &Bucket| match threads.block_on(bucket.probe(&probe)) {
             Ok(()) => Ok(true),

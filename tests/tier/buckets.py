@@ -15,6 +15,9 @@ import time
 import urllib.parse
 from xml.sax.saxutils import escape
 
+import boto3
+import botocore.exceptions
+
 import raw_http
 
 BUCKET = "records"
@@ -58,13 +61,34 @@ class S3(Played):
             "AWS_ENDPOINT": f"http://127.0.0.1:{port}",
         }
 
-    def start(self):
+    def start(self, *arguments):
         program = pathlib.Path(sys.executable).with_name("moto_server")
-        self.run([program, "-H", "127.0.0.1", "-p", str(self.port)])
+        self.run([program, "-H", "127.0.0.1", "-p", str(self.port), *arguments])
 
     def ask_for_bucket(self):
         us_east = {"authorization": "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"}
         return raw_http.request(f"http://127.0.0.1:{self.port}", "PUT", f"/{BUCKET}", us_east)
+
+
+class PrivateS3(S3):
+    """Behind TLS: the directory has s3.pem and s3.key, which ca.pem has signed."""
+
+    def __init__(self, port, directory):
+        super().__init__(port)
+        self.directory, endpoint = directory, f"https://127.0.0.1:{port}"
+        self.environment |= {"AWS_ENDPOINT": endpoint, "AWS_ALLOW_HTTP": "false"}
+        self.client = boto3.client(
+            "s3", "us-east-1", endpoint_url=endpoint, verify=str(directory / "ca.pem"), aws_access_key_id="key", aws_secret_access_key="secret"
+        )
+
+    def start(self):
+        super().start("-c", self.directory / "s3.pem", "-k", self.directory / "s3.key")
+
+    def makes_bucket(self):
+        try:
+            return self.client.create_bucket(Bucket=BUCKET)
+        except botocore.exceptions.ConnectionError:
+            return False
 
 
 class Azure(Played):

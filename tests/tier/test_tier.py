@@ -14,7 +14,7 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, Azure, Google, wait_for
+from buckets import BUCKET, S3, Azure, Google, PrivateS3, wait_for
 from millrace_cluster import Cluster
 from millrace_process import Millrace
 
@@ -114,6 +114,7 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
         stream = again(stream, server)
         check(stream, 0, count)
         wait_for("all is in the tier", 30, lambda: is_whole(server, tmp_path / "bucket"))
+        wait_for("nothing would be lost", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
         # What is in the newest segment goes there within a second.
         time.sleep(2.5)
         server.kill()
@@ -163,6 +164,7 @@ def test_s3_that_comes_late_gets_all(tmp_path):
         assert "the tier has not taken yet" in str(refused.value)
         written = stream.tail()["seq_num"]
         check(stream, 0, written)
+        assert server.metric("millrace_shard_tier_lag_seconds") >= 3
         s3.start()
         append(stream, range(written, 2 * LOG_MIB))
         check(stream, 0, 2 * LOG_MIB)
@@ -186,6 +188,42 @@ def test_s3_that_comes_late_gets_all(tmp_path):
     finally:
         if server.process is not None:
             server.kill()
+        s3.stop()
+
+
+def test_one_bucket_is_not_two_zones(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path / "a")
+    for zones in (f"file:{tmp_path}/a,file:{tmp_path}/b,file:{tmp_path}/link", "s3://one/a,s3://other/b,s3://one/c"):
+        with pytest.raises(RuntimeError, match="names a bucket twice"):
+            with Millrace(tmp_path / zones[:2], DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/tier", "--tier-express", zones]):
+                pass
+
+
+def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
+    def certify(name, *more):
+        command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
+        subprocess.run([*command, *more], cwd=tmp_path, check=True, capture_output=True)
+
+    certify("ca")
+    certify("s3", "-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
+    s3 = PrivateS3(millrace_process.free_port(), tmp_path)
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
+    server.environment = s3.environment | {"AWS_SERVER_SIDE_ENCRYPTION": "aws:kms", "AWS_SSE_KMS_KEY_ID": "a-key"}
+    try:
+        s3.start()
+        s3.client.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+        with server:
+            assert "UnknownIssuer" in server.log_end(20_000)
+        server.environment["SSL_CERT_FILE"] = str(tmp_path / "ca.pem")
+        with server:
+            stream = stream_of(server)
+            append(stream, range(LOG_MIB + 30))
+            server.kill()
+            check(again(stream, server.start()), 0, 20)
+            assert server.metric("millrace_shard_tier_reads_total") > 0
+        chunk = next(each["Key"] for each in s3.client.list_objects_v2(Bucket=BUCKET)["Contents"] if each["Key"].endswith(".chunk"))
+        assert s3.client.head_object(Bucket=BUCKET, Key=chunk)["SSEKMSKeyId"] == "a-key"
+    finally:
         s3.stop()
 
 

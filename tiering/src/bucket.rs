@@ -145,6 +145,12 @@ impl Bucket {
         self.is_directory
     }
 
+    /// Whether both are one bucket or directory, whatever their prefixes.
+    #[must_use]
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        self.store.to_string() == other.store.to_string()
+    }
+
     fn path(&self, name: &str) -> Path {
         name.split('/').filter(|part| !part.is_empty()).fold(self.prefix.clone(), |path, part| path.join(part))
     }
@@ -426,4 +432,21 @@ fn retry() -> RetryConfig {
     let backoff =
         BackoffConfig { init_backoff: Duration::from_millis(50), max_backoff: Duration::from_secs(2), base: 2. };
     RetryConfig { backoff, max_retries: 6, retry_timeout: Duration::from_secs(20) }
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_create_that_is_tried_again_is_known_by_its_bytes() {
+        let bucket = Bucket::over(Arc::new(InMemory::new()));
+        for _ in 0..2 {
+            bucket.create("name", "ours".into()).await.expect("it is there, whichever attempt has made it");
+        }
+        assert!(matches!(bucket.create("name", "hers".into()).await, Err(Failure::Lost(_))));
+        assert_eq!(bucket.whole("name").await.expect("it is there"), "ours");
+    }
 }

@@ -185,7 +185,12 @@ impl Node {
     /// Counters and gauges by shard, a moment old.
     #[must_use]
     pub fn stats(&self) -> Vec<ShardStats> {
-        self.shared.boards.iter().map(Board::stats).collect()
+        let now_us = self.shared.clock.mono_us();
+        let aged = |stats: ShardStats| {
+            let lag_us = stats.tier_lacks_since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
+            ShardStats { tier_lag_seconds: lag_us.div_ceil(1_000_000), ..stats }
+        };
+        self.shared.boards.iter().map(Board::stats).map(aged).collect()
     }
 
     /// Tells the shards to refuse new appends and waits until all that was accepted is durable and answered; false when

@@ -7,6 +7,7 @@ use table::{Block, BlockAt, Goal, Lookup, Row, Seek, Step};
 
 use crate::event::{Effects, Now};
 use crate::log::SegmentNo;
+use crate::mutation::Mutation;
 use crate::shard::Shard;
 use crate::shard::read::Waiting;
 use crate::shard::state::now_s;
@@ -36,6 +37,9 @@ impl Shard {
         let place = self.state.group(whose.0).expect("it is due in a group of this shard");
         let stream = self.state.groups[place].agreed.catalog.get(whose.1).expect("it is due");
         let Some(cold) = stream.index.cold() else { return };
+        if Mutation::ExpiredFromTier.is_on() && self.config.has_tier {
+            return;
+        }
         let goal = Goal::ArrivedAfter(cutoff_s);
         let seek = Seek { group: whose.0, stream: whose.1, from_seq_num: stream.trim_point, goal };
         let lookup = self.tables.lookup(seek, (cold.first, cold.last));

@@ -29,7 +29,7 @@ use crate::format::extent::prove_from;
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier::{Cut, Lent, Stored, TierDone, TierJob};
-use crate::mutation::planted;
+use crate::mutation::{Mutation, planted};
 use crate::read::cut::row_of;
 use crate::shard::append::full_bytes;
 use crate::shard::borrow::Mender;
@@ -90,6 +90,8 @@ pub(crate) struct Tier {
     pub(crate) pace: Pace,
     /// The segment that is written, and since when it has records.
     filling: (Option<SegmentNo>, Option<u64>),
+    /// The same of those behind `through` that were left.
+    waiting_us: BTreeMap<SegmentNo, u64>,
 }
 
 /// What is under way for a group.
@@ -170,12 +172,18 @@ impl Tier {
             answers: Through::default(),
             pace: Pace::default(),
             filling: (None, None),
+            waiting_us: BTreeMap::new(),
         }
     }
 
     /// All that segments up to here have is in the tier.
     pub(crate) const fn through(&self) -> SegmentNo {
         self.through
+    }
+
+    /// Since when the oldest segment has records that the tier does not have all of.
+    pub(crate) fn lacks_since_us(&self) -> Option<u64> {
+        self.waiting_us.values().next().copied().or(self.filling.1)
     }
 
     /// There may be something to do.
@@ -298,7 +306,10 @@ impl Shard {
     fn leave_in_time(&mut self, now: Now, effects: &mut Effects) {
         let current = self.space.current();
         if self.tier.filling.0 != current {
-            self.tier.filling = (current, None);
+            let (left, since_us) = std::mem::replace(&mut self.tier.filling, (current, None));
+            // Of what waits at a start nobody knows how old it is.
+            let left = Some(left.unwrap_or_else(|| self.tables.left())).filter(|left| *left > self.tier.through);
+            self.tier.waiting_us.extend(left.map(|left| (left, since_us.unwrap_or(now.mono_us))));
         }
         let leads = || self.state.groups.iter().any(|group| group.lead.is_some());
         let is_wanted = || self.tier.answers.wants_segment(&self.state);
@@ -364,6 +375,7 @@ impl Shard {
             }
             tier.through = next;
         }
+        tier.waiting_us.retain(|segment, _| *segment > tier.through);
         state.ends.segments = state.ends.segments.split_off(&SegmentNo(tier.through.0 + 1));
     }
 
@@ -469,6 +481,9 @@ impl Shard {
         let Storing { segment, id, .. } = storing;
         if !self.leads_in(at, id.term) {
             // Whoever leads now stores it again. What is in the bucket is in no group's list.
+            if Mutation::ZombieChunkCounted.is_on() && told.is_none() {
+                self.state.groups[at].change_chunks(stored.chunk, 0, &[]);
+            }
             self.tier.is_untidy = true;
             return;
         }

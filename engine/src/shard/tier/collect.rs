@@ -18,6 +18,7 @@ use model::{GroupId, StreamId};
 use tiering::{Change, Chunk, ChunkId, Slice};
 
 use crate::event::{Effect, Effects, Looked, Now, TierJob};
+use crate::mutation::planted;
 use crate::shard::group::Group;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
@@ -232,6 +233,7 @@ impl Shard {
     /// Keeps those that are in no list.
     fn keep_strays(&self, at: usize, objects: &mut Vec<ChunkId>) {
         let chunks = self.state.groups[at].agreed.tiered.chunks.iter().map(|chunk| chunk.id);
+        let chunks = chunks.rev().skip(planted!(0, StaleListTrusted => 1));
         let under_way = [self.tier.chunk_under_way(at), self.tier.merging.under_way(at)];
         let dropped = self.tier.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
         let known = chunks.chain(under_way.into_iter().flatten()).chain(self.tier.answers.objects(at)).chain(dropped);

@@ -13,6 +13,7 @@ use model::StreamId;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effect, Effects, Merge, Now, TierJob};
+use crate::mutation::Mutation;
 use crate::shard::timer::earliest;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::{ControlOp, MERGED};
@@ -118,7 +119,11 @@ impl Shard {
             }
             let id = group.name_chunk().expect("it leads");
             let merge = Merge { group: group.id, id, chunks, kept };
-            effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
+            let mut job = merge.clone();
+            if Mutation::MergeDropsLast.is_on() {
+                job.chunks.truncate(MERGED - 1);
+            }
+            effects.push(Effect::Tier(TierJob::Merge(job)));
             merging.asked = Some(Asked { at, merge, told: None });
             merging.sifted = sifted;
             return;
