@@ -115,11 +115,7 @@ impl Shard {
             let end = Some(entry.index).filter(|_| self.state.groups[group].is_exact());
             self.state.ends.note(self.geometry.segment(entry.lsn), group, end);
             self.peers.fates.settle((group, entry.index), entry.term, effects);
-            let (index, has_records) = (entry.index, entry.has_records());
             self.apply(now, group, entry, woken, effects);
-            if !has_records {
-                self.state.groups[group].agreed.tiered.pass(index);
-            }
         }
         let of = &mut self.state.groups[group];
         of.replica.applied(of.applied_index);

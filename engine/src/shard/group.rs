@@ -199,12 +199,6 @@ pub(crate) struct LogEntry {
     pub(crate) ops: Vec<Staged>,
 }
 
-impl LogEntry {
-    pub(crate) fn has_records(&self) -> bool {
-        self.ops.iter().any(|op| matches!(op, Staged::Batch(..)))
-    }
-}
-
 impl GroupLog {
     /// Adds an entry that has its place in the log now.
     pub(crate) fn push(&mut self, entry: LogEntry) {

@@ -272,9 +272,6 @@ impl Replayer {
             for op in &entry.ops {
                 self.apply(at, entry.index, entry.lsn, op);
             }
-            if !entry.has_records() {
-                self.state.groups[at].agreed.tiered.pass(entry.index);
-            }
         }
     }
 

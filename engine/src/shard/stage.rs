@@ -96,7 +96,7 @@ impl Stage {
     }
 
     /// Whether the extent may have more operations: all of them are applied in one step.
-    const fn has_room(&self) -> bool {
+    pub(crate) const fn has_room(&self) -> bool {
         self.ops_count < OPS_MAX
     }
 

@@ -5,19 +5,9 @@ use std::collections::BTreeMap;
 
 use crate::event::{Effects, Now};
 use crate::shard::group::Group;
-use crate::shard::tier::{Tiered, Work};
+use crate::shard::tier::Work;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
-
-impl Tiered {
-    /// An entry without records was applied: the tier need not have anything of it.
-    pub(crate) fn pass(&mut self, index: u64) {
-        // Where there was never a tier there is nothing to be told.
-        if self.up_to > 0 && self.up_to + 1 == index {
-            self.up_to = index;
-        }
-    }
-}
 
 impl Shard {
     /// Tells groups that are led here, and have come to rest, that the tier has all of them.
@@ -36,13 +26,25 @@ impl Shard {
             return;
         }
         tier.rest_us = None;
-        for at in resting.collect::<Vec<_>>() {
-            if self.make_room(now, CONTROL_BYTES_MAX, effects) {
-                let up_to = self.state.groups[at].applied_index;
-                self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to, gone: Vec::new() }, None);
+        let resting = resting.collect();
+        self.tell_whole(now, resting, effects);
+    }
+
+    /// Each gets an entry which says that the tier has all up to that very entry. So no record may join it: it is sealed at once, or never was.
+    fn tell_whole(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
+        groups.retain(|at| {
+            let has_room =
+                self.writer.has_slot() && self.writer.has_room_for(CONTROL_BYTES_MAX) && self.stage.has_room();
+            let (applied_index, up_to) = (self.state.groups[*at].applied_index, self.state.groups[*at].next_index());
+            let is_told = has_room && up_to == applied_index + 1 && !self.stage.has_part(*at);
+            if is_told {
+                self.stage_control(*at, ControlOp::ChangeChunks { put: None, up_to, gone: Vec::new() }, None);
             }
+            is_told
+        });
+        if !groups.is_empty() && !self.seal(now, effects) {
+            groups.into_iter().for_each(|at| drop(self.stage.withdraw(at)));
         }
-        self.flush(now, effects);
     }
 }
 
