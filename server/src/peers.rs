@@ -112,7 +112,7 @@ impl Peers {
         if tokio::task::spawn_blocking(move || lives.own_up(forgotten)).await?? {
             tracing::error!(
                 "this data directory is an old copy: node {node} has known a later one. This node begins again, gets what it has forgotten \
-                 from the others, and has no say until then. Bring up all other nodes"
+                 from the others, and has no say until then. Bring up all other nodes, and look at `millrace cluster status`"
             );
             process::end_to_begin_again()?;
         }

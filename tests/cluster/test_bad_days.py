@@ -8,7 +8,7 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from test_cluster import ARGUMENTS, Writer, all_is_well, leads, wait_until
+from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, all_is_well, leads, wait_until
 
 DAY_SECONDS = 86_400
 makes_faults = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
@@ -57,6 +57,30 @@ def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, t
     writer.prove(restored)
 
 
+def test_two_old_copies_serve_only_when_the_operator_accepts_the_loss(cluster):
+    first, *restored = cluster.start().nodes
+    writer = Writer(new_basin(first))
+    writer.append()
+    for node in restored:
+        assert node.terminate() == 0
+        shutil.copytree(node.data, node.data.with_suffix(".copy"))
+        node.spawn()
+        all_is_well(cluster)
+    for node in restored:
+        node.kill()
+        shutil.rmtree(node.data)
+        node.data.with_suffix(".copy").rename(node.data)
+    for node in restored:
+        node.spawn()
+    wait_until(lambda: all("is an old copy" in node.log_end(20_000) for node in restored))
+    wait_until(lambda: "too few nodes have a say" in said(cluster, first))
+    restored[-1].kill()
+    (restored[-1].data / "damaged").unlink()
+    restored[-1].spawn()
+    all_is_well(cluster)
+    writer.prove(restored[0])
+
+
 def test_directories_that_are_moved_while_their_nodes_are_down_are_no_old_copies(cluster, tmp_path):
     writer = Writer(new_basin(cluster.start().nodes[0]))
     writer.append()
@@ -85,7 +109,8 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     fault.touch()
     if from_its_start:
         wrong.spawn()
-        wait_until(lambda: leads(cluster)[1:] == [0, 0])
+        cluster.wait()
+        wait_until(lambda: leads(cluster) == [31, 0, 0], LEAD_SECONDS)
     time.sleep(3)
     assert stream.append("after").status == 200
     records = stream.read(seq_num=0).json()["records"]
@@ -95,6 +120,25 @@ def test_a_clock_that_is_a_month_ahead_expires_nothing(cluster, from_its_start):
     assert wrong.metric("millrace_peer_clock_ahead_seconds") == pytest.approx(-2 * 30 * DAY_SECONDS, abs=10)
     fault.unlink()
     all_is_well(cluster)
+
+
+@makes_faults
+def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
+    wrong, right, third = cluster.nodes
+    fault = cluster.fault(wrong, f"clock:ahead={30 * DAY_SECONDS}")
+    stream = new_basin(cluster.start().nodes[0]).create_stream({"retention_policy": {"age": DAY_SECONDS}})
+    assert stream.append("kept").status == 200
+    for node in cluster.nodes:
+        node.kill()
+    fault.touch()
+    for node in (wrong, right):
+        node.spawn()
+    wait_until(lambda: "no majority says which is right" in right.log_end())
+    time.sleep(2)
+    assert not cluster.ready(right)
+    third.spawn()
+    cluster.wait()
+    assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
 
 
 def test_a_node_whose_log_is_full_holds_up_nobody(cluster):

@@ -136,7 +136,7 @@ impl Shard {
     /// The same for one group.
     pub(crate) fn hand_over(&mut self, at: usize, effects: &mut Effects) {
         if let Some(heir) = self.heir(at) {
-            self.ask_to_lead(at, heir, 0, effects);
+            self.ask_to_lead(at, heir, STOPS, effects);
         }
     }
 
@@ -215,11 +215,12 @@ impl Shard {
 
     /// Another node wants this one to lead a group. Whether it does not want to, and has said so.
     pub(crate) fn declines(&mut self, at: usize, from: ReplicaId, hint: u64, effects: &mut Effects) -> bool {
-        // Where all logs are full, groups stay where they are.
-        let is_no_better = (1..=AWAY_SECONDS).contains(&hint) && self.is_full();
+        // A full log still serves reads, where the other node would serve nothing.
+        let is_no_better = !matches!(hint, STAYS | STOPS | RESTS) && self.is_full();
         let is_resting = self.peers.handover.is_resting;
         let declines = (is_resting || is_no_better) && self.state.groups[at].lead.is_none();
-        if declines {
+        // A refusal looks like the question, and is not refused in turn.
+        if declines && self.state.groups[at].replica.leader() == Some(from) {
             self.ask_to_lead(at, from, if is_resting { AWAY_SECONDS } else { BRIEFLY_SECONDS }, effects);
         }
         declines
@@ -278,7 +279,7 @@ impl Shard {
 
     /// For how long any other node had better lead.
     fn away_seconds(&mut self, now: Now) -> u64 {
-        if self.peers.handover.is_resting { AWAY_SECONDS } else { self.peers.own_disk.away_seconds(now) }
+        if self.peers.handover.is_resting { RESTS } else { self.peers.own_disk.away_seconds(now) }
     }
 
     /// The node that should lead a group instead of this one, and can.
@@ -319,6 +320,9 @@ const LAG_MAX: u64 = 256;
 /// Says beside [`MessageKind::Stand`](replication::MessageKind) that the operator wants it; else there are the seconds for which the sender wants to lead
 /// nothing.
 const STAYS: u64 = u64::MAX;
+/// The seconds that a node says which stops, and one that the operator drains.
+const STOPS: u64 = 1;
+const RESTS: u64 = AWAY_SECONDS + 1;
 /// So long a group stays where the operator wants it.
 const KEPT_US: u64 = LeadOrder::KEPT_MINUTES * 60_000_000;
 /// So long entries wait for a group to go.

@@ -9,7 +9,7 @@ use crate::peers::handshake::About;
 use crate::peers::identity::random;
 use crate::peers::membership::{ClusterId, Member, Membership, Origin};
 
-/// They join in this order, but for one that has data. What an earlier call has begun is brought to its end.
+/// The first is the last to join, but for one that has data. What an earlier call has begun is brought to its end.
 ///
 /// # Errors
 /// The text is for the operator.
@@ -55,7 +55,7 @@ pub(super) async fn init(seats: &[Seat], encrypt: bool) -> Result<String, String
             ));
         }
     };
-    let mut to_join: Vec<_> = found.iter().zip(seats).filter(|(about, _)| about.cluster.is_none()).collect();
+    let mut to_join: Vec<_> = found.iter().zip(seats).filter(|(about, _)| about.cluster.is_none()).rev().collect();
     // Whoever has data goes on alone until all others are there.
     to_join.sort_by_key(|(about, _)| about.has_data);
     for (about, seat) in to_join {

@@ -63,13 +63,15 @@ impl Join {
             if self.secret.as_ref().is_some_and(|secret| about.proof != Some(secret.proof(about.key))) {
                 return Err(format!("the node at {address} has another secret: give all the same --join-secret-file"));
             }
+            if about.has_data && about.id != me {
+                return Err(format!("the node at {address} has data: name it first in --join, on all nodes"));
+            }
             seats.push(Seat {
                 code: self.secret.as_ref().map(|secret| secret.code(about.key)),
                 address: address.clone(),
             });
         }
         // This node is the last to join: if it ends before, its next start goes on with it.
-        seats.rotate_left(1);
         tracing::info!("{}", init(&seats, false).await?);
         Ok(())
     }

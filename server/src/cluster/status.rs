@@ -117,6 +117,10 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
             None => "serves, and a node gets what it lacks".to_owned(),
         },
         (false, true) => format!("serves, with {} of {nodes} nodes: bring the others back", up),
+        (true, false) if 2 * abouts().filter(|about| about.mute_count == 0).count() <= nodes && membership.learners().count() == 0 => {
+            "too few nodes have a say to elect leaders. If that stays, most have lost a part of what they had: docs/cluster.md, \"When most are \
+             lost\"".to_owned()
+        }
         (_, false) => format!("{} of {groups} groups have no leader: {}", groups - agreed.len(), advice(up, nodes)),
     };
     let is_well = up == nodes && agreed.len() == groups && is_settled && !has_conditions;

@@ -47,7 +47,23 @@ impl Clocks {
     }
 
     /// A node has just answered, so long after it was asked.
-    pub(super) fn hear(&self, node: NodeId, time: Time, round_trip: Duration) {
+    ///
+    /// # Errors
+    /// When one of the two clocks is far off, and nobody can tell which: then the two must not make a majority.
+    pub(super) fn hear(&self, node: NodeId, time: Time, round_trip: Duration) -> Result<(), String> {
+        self.note(node, time, round_trip);
+        let apart_ms = time.machine_ms.abs_diff(wall::machine_ms());
+        if wall::agreed_ms().is_some() || apart_ms <= DISPUTED_MS_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "its clock and this one are {} s apart, and no majority says which is right. The wrong one could expire records: set it, or bring \
+             up the other nodes",
+            apart_ms / 1000
+        ))
+    }
+
+    fn note(&self, node: NodeId, time: Time, round_trip: Duration) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         // Nobody knows how old a late answer is, but it is better than none.
         if round_trip > ROUND_TRIP_MAX && heard.contains_key(&node) {
@@ -84,6 +100,8 @@ fn of_most(mut origins_ms: Vec<i64>, nodes_count: usize) -> Option<i64> {
     (spread_ms(closest) <= APART_MS_MAX).then(|| closest[closest.len() / 2])
 }
 
+/// By so much records may expire early where no two clocks agree.
+const DISPUTED_MS_MAX: u64 = 60_000;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(APART_MS_MAX / 2);
 
 type Row = (&'static str, &'static str, fn(&Heard) -> f64);

@@ -97,11 +97,12 @@ impl Links {
 
     async fn keep_one(&self, to: ReplicaId, lane: Lane, line: &Outbox, heard: impl Fn(Line), lost: impl Fn()) {
         let mut pause = PAUSE_MIN;
-        let mut is_told = false;
+        // Whether it was a refusal that was told last: that is news after a node was merely away.
+        let mut told = None;
         loop {
             let ended = match self.open(to, lane).await {
                 Ok(stream) => {
-                    (pause, is_told) = (PAUSE_MIN, false);
+                    (pause, told) = (PAUSE_MIN, None);
                     line.connected(true);
                     let ended = carry(stream, line, &heard).await;
                     line.connected(false);
@@ -112,7 +113,9 @@ impl Links {
             };
             let is_refused =
                 ended.as_ref().is_err_and(|error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied);
-            if let (Err(error), false) = (ended, std::mem::replace(&mut is_told, true)) {
+            if let Err(error) = ended
+                && told.replace(is_refused) != Some(is_refused)
+            {
                 let node = NodeId(to.0);
                 tracing::warn!(%node, ?lane, "no link to another node: {error}. It is tried until there is one");
             }
@@ -142,8 +145,8 @@ impl Links {
         say(&mut stream, &hello).await?;
         match hear(&mut stream).await? {
             Welcome::Linked { time, .. } => {
-                time.into_iter().for_each(|time| self.peers.clocks.hear(node.id, time, asked.elapsed()));
-                Ok(stream)
+                let heard = time.map_or(Ok(()), |time| self.peers.clocks.hear(node.id, time, asked.elapsed()));
+                heard.map(|()| stream).map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
             }
             Welcome::Forgotten { life } => {
                 self.peers.own_up(node.id, life).await?;
