@@ -61,3 +61,8 @@ fn extents_of_the_log() {
 fn tables_of_the_index() {
     check("tables", targets::tables);
 }
+
+#[test]
+fn messages_of_other_nodes() {
+    check("peers", targets::peers);
+}

@@ -1,0 +1,10 @@
+//! Hands libFuzzer's inputs to `targets::peers`.
+#![cfg_attr(fuzzing, no_main)]
+
+#[cfg(fuzzing)]
+libfuzzer_sys::fuzz_target!(|input: &[u8]| targets::peers(input));
+
+#[cfg(not(fuzzing))]
+fn main() {
+    eprintln!("run this with scripts/fuzz");
+}
