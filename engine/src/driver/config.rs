@@ -9,6 +9,7 @@ use replication::{ReplicaId, Voters};
 
 use super::report::{MemoryBudget, StartError};
 use super::tier::TierDesk;
+use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{EXTENT_BYTES_MIN, FATES_BYTES, GROUPS_MAX, SEGMENT_BYTES_MIN, ShardConfig};
 
 /// Which driver to use.
@@ -236,8 +237,6 @@ pub fn default_shards_count() -> u16 {
 const SHARDS_MAX: u16 = 256;
 /// Every burst of a shard looks at each of them.
 const FRONTS_MAX: u16 = 256;
-/// Extents in flight for which the ring of the log has room.
-pub(super) const IN_FLIGHT_MAX: usize = 32;
 /// Below this a shard would index wide windows only, and reads would look at much that is not asked for.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
 /// Below this a lane would refuse what a single busy connection asks.

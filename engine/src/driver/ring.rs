@@ -13,13 +13,13 @@ use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{IoUring, opcode};
 
-use super::config::IN_FLIGHT_MAX;
 use super::device::DurabilityOp;
 use super::doorbell::Doorbell;
 #[cfg(feature = "faults")]
 use super::faults::{self, Held, Point};
 use super::transfer::{Completion, Device, ExtentWrite, LogRead, short};
 use crate::event::Event;
+use crate::log::writer::IN_FLIGHT_MAX;
 
 /// A ring and what is under way on it.
 ///

@@ -12,12 +12,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::carry::{Carrier, Machine, Rest};
-use super::config::IN_FLIGHT_MAX;
 use super::device::DurabilityOp;
 use super::guard::StopOnPanic;
 use super::mailbox::Inbox;
 use super::seat::Seat;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
+use crate::log::writer::IN_FLIGHT_MAX;
 
 /// Runs a started shard until it is told to stop.
 pub(super) fn run<M: Machine>(carrier: &mut Carrier<M, HelperThreads>, seat: &Seat) {

@@ -140,7 +140,7 @@ pub(super) fn short(moved: usize, asked: usize) -> io::Error {
 
 /// What carries out writes and reads while the shard goes on.
 pub(super) trait Device {
-    /// Takes a write. At most [`super::config::IN_FLIGHT_MAX`] are under way.
+    /// Takes a write. At most [`crate::log::writer::IN_FLIGHT_MAX`] are under way.
     fn write(&mut self, write: ExtentWrite);
     /// Takes a read. Those that find no room wait; the shard bounds them by what its readers may ask.
     fn read(&mut self, read: LogRead);

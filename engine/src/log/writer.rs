@@ -146,6 +146,12 @@ impl LogWriter {
         planted!(self.in_flight.len() < self.in_flight_max, InFlightUnbounded => true)
     }
 
+    /// Whether the open extent may go though there be no slot: all that is on its way together is no more than a small one.
+    #[must_use]
+    pub fn has_spare_slot(&self) -> bool {
+        self.in_flight.len() < IN_FLIGHT_MAX && self.pending_bytes() <= self.parallel_bytes_min as u64
+    }
+
     /// Finds the place of the open extent, with what the seal adds; moves to the next segment when this one has too little
     /// left. `None` when no segment is ready.
     pub fn place(&mut self, space: &mut Space) -> Option<Lsn> {
@@ -166,7 +172,7 @@ impl LogWriter {
     /// # Panics
     /// When there is no slot, or the extent does not fit where it was placed.
     pub fn seal(&mut self, written_ms: u64) -> Sealed {
-        assert!(self.has_slot(), "the caller looks at `may_seal` first");
+        assert!(self.has_slot() || self.has_spare_slot(), "the caller looks at `may_seal` first");
         let durable_lsn = planted!(self.durable_lsn(), DurableLsnAhead => self.at.end);
         let header = ExtentHeader::at(self.at, durable_lsn, written_ms);
         self.end_is_idle = self.open.is_empty();
@@ -242,5 +248,7 @@ pub const fn seal_bytes_max(groups_count: usize) -> usize {
 
 /// A group that has just been elected promises something, and has an empty entry and one that covers frames.
 const GROUP_SEAL_BYTES: usize = 3 * FRAME_HEADER_BYTES + HARD_STATE_BYTES + 2 * ENTRY_BYTES;
+/// Extents in flight, however small, for which every driver has room.
+pub(crate) const IN_FLIGHT_MAX: usize = 32;
 /// See [`LogWriter::may_seal`].
 const PARALLEL_BYTES_MIN: usize = 256 << 10;

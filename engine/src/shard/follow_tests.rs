@@ -120,6 +120,34 @@ fn a_group_moves_only_to_a_node_that_is_there_or_stays() {
 }
 
 #[test]
+fn a_leader_whose_disk_stands_still_acknowledges_many_appends_that_the_others_have() {
+    let mut pair = Pair::new();
+    let append = || Op::Append(append_op("s", batch(&[b"0"])));
+    assert!(matches!(pair.ask(append()), Some(Reply::Appended(_))));
+    let leader = &mut pair.0[0];
+    for _ in 0..crate::log::writer::IN_FLIGHT_MAX {
+        leader.to_peers.clear();
+        let token = leader.send(append());
+        leader.step(Event::BurstEnd);
+        let (group, sent, _) = said(leader, MessageKind::Append);
+        let has = Message { index: sent.index + 1, ..Message::new(MessageKind::Appended, sent.term) };
+        for from in [2, 3].map(ReplicaId) {
+            leader.step(Event::Peer {
+                from,
+                group,
+                message: PeerMessage::Consensus(has.clone()),
+                frames: Vec::new().into(),
+            });
+        }
+        assert!(matches!(leader.replies.remove(&token), Some(Reply::Appended(_))));
+    }
+    let writes_count = leader.writes.len();
+    leader.send(append());
+    leader.step(Event::BurstEnd);
+    assert_eq!(leader.writes.len(), writes_count, "the device takes no more");
+}
+
+#[test]
 fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
     let mut pair = Pair::new();
     assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));

@@ -199,10 +199,14 @@ impl Shard {
 
     /// Sends the open extent on its way, if there is anything in it and the device has room.
     pub(crate) fn flush(&mut self, now: Now, effects: &mut Effects) {
-        if (self.writer.has_frames() || self.stage.must_seal)
-            && (self.writer.may_seal() || (self.writer.has_slot() && self.is_told()))
-        {
+        if !self.writer.has_frames() && !self.stage.must_seal {
+            return;
+        }
+        if self.writer.may_seal() || (self.writer.has_slot() && self.is_told()) {
             self.move_frames(now, effects);
+            self.seal(now, effects);
+        } else if !self.stage.parts.is_empty() && self.is_told() && self.writer.has_spare_slot() {
+            // Others get an entry when it is sealed. Where their disks are many times faster than this one, so many are on their way here.
             self.seal(now, effects);
         }
     }
