@@ -169,7 +169,14 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     let watch = Rc::clone(&front.watch);
     vital("turns to send", async move { watch.send_turns.keep().await });
     watch_tokens(&front);
-    if !ready.pass(&front.back.store, &front.back.gate, &front.back.router).await {
+    // In a cluster that may wait for other nodes. Who is stopped meanwhile ends as ever.
+    let mut stopped = phase.clone();
+    let goes_on = tokio::select! {
+        biased;
+        _ = stopped.changed() => true,
+        is_ready = ready.pass(&front.back.store, &front.back.gate, &front.back.router) => is_ready,
+    };
+    if !goes_on {
         return Ok(());
     }
     if is_first {

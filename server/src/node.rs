@@ -30,7 +30,7 @@ use crate::router::Router;
 use crate::settings::{DriverChoice, Loaded, Settings, StorageClass};
 use crate::signals::Signals;
 use crate::start::init::InitFile;
-use crate::start::ready::{Made, Ready, ToMake};
+use crate::start::ready::{Made, Ready, ToMake, made_unless};
 use crate::start::root::{self, LogRoot};
 use crate::start::root_out::RootOut;
 use crate::tier::{self, Tier};
@@ -163,14 +163,14 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         Ok(started) => started,
         Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start a front: {error}")),
     };
-    let refused = match prepared.recv() {
-        Ok(Ok(made)) => {
+    let refused = match made_unless(&asked, &prepared) {
+        None => None,
+        Some(Ok(made)) => {
             print_banner(&carried, &node, address, &doors, &made);
             tracing::info!(%address, tls = tls.is_some(), "listening");
             asked.recv().err().map(|error| format!("cannot wait for signals: {error}"))
         }
-        Ok(Err(why)) => Some(why),
-        Err(_) => Some("front 0 ended before it was ready".to_owned()),
+        Some(Err(why)) => Some(why),
     };
     if let Some(why) = refused {
         let status = refuse(EXIT_SYSTEM, &why);

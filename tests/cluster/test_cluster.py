@@ -131,6 +131,28 @@ def test_what_is_made_through_one_node_is_there_through_all(cluster):
     assert {basin.stream(STREAMS[0]).send("GET", "/records/tail").status for basin in nodes} <= {404, 409}
 
 
+def test_an_append_of_the_first_form_makes_its_basin_through_any_node(cluster):
+    for number in range(30):
+        answer = raw_http.request(cluster.nodes[number % 3].target, "POST", f"/v1/first-basin-{number}/s", {}, b'{"records":[{"body":"eA=="}]}')
+        assert answer.status == 200, answer
+
+
+def test_an_init_file_waits_for_a_majority(cluster, tmp_path):
+    first, second, _ = cluster.nodes
+    (tmp_path / "init.json").write_text(json.dumps({"basins": [{"name": "some-basin", "streams": [{"name": "s"}]}]}))
+    first.arguments += ["--init-file", tmp_path / "init.json"]
+    for node in cluster.nodes:
+        node.kill()
+    for is_stopped in (True, False):
+        first.log_path.unlink()
+        first.spawn()
+        wait_until(lambda: "waits for a majority" in first.log_end())
+        assert not is_stopped or first.terminate() == 0
+    second.spawn()
+    cluster.wait([first, second])
+    assert basins(cluster)[0].stream("s").append("x").status == 200
+
+
 def test_a_changed_basin_is_so_at_every_node_once_the_change_is_answered(cluster):
     nodes = basins(cluster)
     nodes[0].create_basin(name=nodes[0].name)

@@ -112,6 +112,8 @@ pub(crate) async fn first_form(
         input.as_ref().map_err(Clone::clone)?;
         front.back.meters.account(Meter::operation(Operation::CreateBasin));
         create_first_basin(front.back.store.by(access), &front.back.router, basin).await?;
+        // Another node may have made it.
+        front.back.know_basin(None).await?;
     }
     let stream = locate()?;
     let input = input?;

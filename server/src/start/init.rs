@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use api::json::{self, BasinResource, Resources, StreamResource};
 use engine::event::{BasinInfo, Provision};
-use model::{Failure, Rejected};
+use model::{Failure, Rejected, Unavailable};
 use tokio::time::{Instant, sleep};
 
 use crate::resource::basins::ensure_basin;
@@ -125,7 +125,8 @@ async fn apply_stream(
     }
 }
 
-/// Asks, and asks again while what has the name is on its way out: a deletion of the last run may still go on.
+/// Asks, and asks again while what has the name is on its way out: a deletion of the last run may still go on. And for as long as
+/// nobody leads: nodes of a cluster that all begin wait for each other.
 async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
     let until = Instant::now() + DELETION_TIME_MAX;
     loop {
@@ -133,6 +134,10 @@ async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T,
             Err(Failure::Rejected(Rejected::BasinDeleting(_) | Rejected::StreamDeleting(..)))
                 if Instant::now() < until =>
             {
+                sleep(DELETION_LOOK).await;
+            }
+            Err(Failure::Unavailable(Unavailable::NotLeading | Unavailable::Unheard | Unavailable::Draining)) => {
+                tracing::info!("the init file waits for a majority of the cluster");
                 sleep(DELETION_LOOK).await;
             }
             answered => return answered,

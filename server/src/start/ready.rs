@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -80,6 +81,20 @@ impl Ready {
     }
 }
 
+/// Waits for what the first front has made; none when the process is asked to end before.
+pub(crate) fn made_unless(asked: &mpsc::Receiver<()>, prepared: &mpsc::Receiver<Prepared>) -> Option<Prepared> {
+    loop {
+        match prepared.recv_timeout(SIGNAL_LOOK) {
+            Ok(prepared) => return Some(prepared),
+            Err(mpsc::RecvTimeoutError::Disconnected) => {
+                return Some(Err("front 0 ended before it was ready".to_owned()));
+            }
+            Err(mpsc::RecvTimeoutError::Timeout) if asked.try_recv().is_ok() => return None,
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+        }
+    }
+}
+
 async fn prepare(store: &Store, gate: &Gate, router: &Router, to_make: ToMake) -> Prepared {
     // First of all: its answer says that all of the log was shown.
     let store = store.by(&Access::OURS);
@@ -91,3 +106,6 @@ async fn prepare(store: &Store, gate: &Gate, router: &Router, to_make: ToMake) -
     };
     Ok(Made { root, applied })
 }
+
+/// A start that takes no longer comes to its end whatever is asked meanwhile.
+const SIGNAL_LOOK: Duration = Duration::from_secs(2);
