@@ -138,7 +138,8 @@ impl Shard {
         let moves_replay = written > 0 || (self.space.waits_for_checkpoint() && self.can_replay_less());
         let frees = self.space.frees_by_checkpoint(moves_replay) * self.geometry.segment_bytes;
         let bytes_min = self.config.checkpoint_log_bytes;
-        let is_wanted = self.peers.copies.wants_checkpoint() || self.can_leave_damage();
+        let is_wanted =
+            self.peers.copies.wants_checkpoint() || self.table_waits_for_checkpoint() || self.can_leave_damage();
         if written >= bytes_min || frees >= bytes_min || (frees > 0 && self.is_tight()) || is_wanted {
             self.begin_checkpoint(effects);
         }
@@ -181,6 +182,7 @@ impl Shard {
             self.checkpoint.damage = Damage::LeftBehind;
         }
         self.peers.copies.turn(CopyState::Complete, CopyState::Checkpoint);
+        self.peers.copies.begin_saving();
         self.checkpoint.last_begun = (self.writer.end(), self.checkpoint.last_begun.0);
         effects.push(Effect::Checkpoint(CheckpointPart::Begin));
     }
@@ -212,6 +214,7 @@ impl Shard {
                 if self.checkpoint.damage == Damage::LeftBehind {
                     self.checkpoint.damage = Damage::None;
                 }
+                self.peers.copies.saved();
                 self.stats.checkpoints_total += 1;
                 self.peers.copies.turn(CopyState::Checkpoint, CopyState::InForce);
                 // What the log has of a group that is being copied counts no more after a crash, either.

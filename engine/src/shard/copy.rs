@@ -26,7 +26,7 @@ use crate::format::codec::{Malformed, Reader};
 use crate::format::extent::prove_from;
 use crate::format::frame::{FrameHeader, FrameKind, TIERED};
 use crate::format::peer::{Copy, Cursor};
-use crate::log::Lsn;
+use crate::log::{Lsn, SegmentNo};
 use crate::mutation::planted;
 use crate::read::whole::frames_between;
 use crate::shard::Shard;
@@ -49,6 +49,10 @@ pub(crate) struct Copies {
     /// Reads for others, by the token of the answer.
     answers: BTreeMap<u64, Asked>,
     last_token: u64,
+    /// The first segment with records that were copied since the last checkpoint was begun.
+    unsaved: Option<SegmentNo>,
+    /// The same of those before, until a checkpoint with them is in force.
+    saving: Option<SegmentNo>,
 }
 
 /// Who wants which records.
@@ -127,6 +131,22 @@ impl Copies {
     /// Whether a copy waits for a checkpoint.
     pub(crate) fn wants_checkpoint(&self) -> bool {
         self.made.as_ref().is_some_and(|made| made.state == CopyState::Complete)
+    }
+
+    /// Whether a crash would forget records that were copied into this segment. It gets no table then: they would be copied again, in other
+    /// pieces, and rows of a stream must not overlap.
+    pub(crate) fn may_forget(&self, segment: SegmentNo) -> bool {
+        self.saving.or(self.unsaved).is_some_and(|first| first <= segment)
+    }
+
+    /// A checkpoint is begun, which has all that was copied by now.
+    pub(crate) fn begin_saving(&mut self) {
+        self.saving = self.saving.or(self.unsaved.take());
+    }
+
+    /// It is in force.
+    pub(crate) const fn saved(&mut self) {
+        self.saving = None;
     }
 
     fn moves_on(&mut self) {
@@ -503,6 +523,7 @@ impl Shard {
             let indexing = Indexing { geometry: self.geometry, window_bytes: 0, left: self.tables.left() };
             let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
             let change = self.state.apply_batch(at, index, &op, extent.plus(op.offset.into()), indexing);
+            self.peers.copies.unsaved.get_or_insert(self.geometry.segment(extent));
             self.state.ends.note(self.geometry.segment(extent), at, None);
             self.carry(group, change, now.mono_us, effects);
         }

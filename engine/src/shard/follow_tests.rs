@@ -148,6 +148,41 @@ fn a_leader_whose_disk_stands_still_acknowledges_many_appends_that_the_others_ha
 }
 
 #[test]
+fn a_crash_forgets_no_copied_record_that_a_table_has() {
+    let config = ShardConfig { checkpoint_log_bytes: u64::MAX / 2, ..config() };
+    let mut pair = Pair::of(&config);
+    let body = vec![7; 500_000];
+    for _ in 0..2 * config.segment_bytes / 500_000 {
+        assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[&body])))), Some(Reply::Appended(_))));
+    }
+    let leader = &mut pair.0[0];
+    for group in &mut leader.shard.state.groups {
+        group.replica.has_lost(group.applied_index, ReplicaId(3));
+    }
+    let config = ShardConfig { voters: Voters::of(ReplicaId(3), (1..=3).map(ReplicaId).collect()), ..config };
+    let mut third = Rig::recover_with(config.clone(), Disk::default()).expect("an empty log").0;
+    let tell = |from: &mut Rig, to: &mut Rig| {
+        from.pass(5);
+        for (whom, group, message, frames) in std::mem::take(&mut from.to_peers) {
+            if whom == to.shard.config.voters.me {
+                to.step(Event::Peer { from: from.shard.config.voters.me, group, message, frames: frames.into() });
+            }
+        }
+        to.settle();
+    };
+    while third.disk.list.is_none() {
+        tell(leader, &mut third);
+        tell(&mut third, leader);
+        assert!(third.now.mono_us < 60_000_000, "it has a table by now");
+    }
+    assert!(third.shard.peers.copies.is_under_way());
+    let in_table: u64 = third.shard.tables.tallies().map(|(_, rows_count)| rows_count).sum();
+    let again = Rig::recover_with(config, third.disk).expect("intact").0;
+    let streams = again.shard.state.groups.iter().flat_map(|group| group.agreed.catalog.from_place(0));
+    assert!(in_table > 0 && streams.map(|(_, stream)| stream.tail.seq_num).sum::<u64>() >= in_table);
+}
+
+#[test]
 fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
     let mut pair = Pair::new();
     assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));

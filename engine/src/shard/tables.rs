@@ -327,8 +327,13 @@ impl Shard {
         (self.space.current() != Some(next) && is_left).then_some(next)
     }
 
+    /// Whether that segment has copied records which no checkpoint knows of.
+    pub(crate) fn table_waits_for_checkpoint(&self) -> bool {
+        !self.config.voters.is_sole() && self.next_to_leave().is_some_and(|next| self.peers.copies.may_forget(next))
+    }
+
     fn begin_table(&mut self, effects: &mut Effects) {
-        if let Some(segment) = self.next_to_leave() {
+        if let Some(segment) = self.next_to_leave().filter(|next| !self.peers.copies.may_forget(*next)) {
             if !self.space.has(segment) {
                 // All that it had is gone, and it is used again.
                 self.tables.hot.remove(&segment);
