@@ -146,10 +146,15 @@ impl LogWriter {
         planted!(self.in_flight.len() < self.in_flight_max, InFlightUnbounded => true)
     }
 
-    /// Whether the open extent may go though there be no slot: all that is on its way together is no more than a small one.
+    /// Whether the open extent may go though there be no slot: all that is on its way, with what the seal adds, is no more than a small one.
     #[must_use]
     pub fn has_spare_slot(&self) -> bool {
-        self.in_flight.len() < IN_FLIGHT_MAX && self.pending_bytes() <= self.parallel_bytes_min as u64
+        self.is_small_with(self.seal_bytes)
+    }
+
+    fn is_small_with(&self, more_bytes: usize) -> bool {
+        self.in_flight.len() < IN_FLIGHT_MAX
+            && self.pending_bytes() + more_bytes as u64 <= self.parallel_bytes_min as u64
     }
 
     /// Finds the place of the open extent, with what the seal adds; moves to the next segment when this one has too little
@@ -172,7 +177,7 @@ impl LogWriter {
     /// # Panics
     /// When there is no slot, or the extent does not fit where it was placed.
     pub fn seal(&mut self, written_ms: u64) -> Sealed {
-        assert!(self.has_slot() || self.has_spare_slot(), "the caller looks at `may_seal` first");
+        assert!(self.has_slot() || self.is_small_with(0), "the caller looks at `may_seal` first");
         let durable_lsn = planted!(self.durable_lsn(), DurableLsnAhead => self.at.end);
         let header = ExtentHeader::at(self.at, durable_lsn, written_ms);
         self.end_is_idle = self.open.is_empty();
