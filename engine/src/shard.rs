@@ -659,7 +659,7 @@ impl Shard {
             segments_max: usage.segments_max,
             log_bytes_max,
             log_bytes_used: log_bytes_max.saturating_sub(usage.room_bytes.saturating_sub(moving_bytes)),
-            log_full: u64::from(!self.has_space(usage.room_bytes, append::Purpose::Data)),
+            log_full: u64::from(self.is_full()),
             tier_waiting_bytes: self.tier_waiting_bytes(),
             tier_lacks_since_us: self.tier.lacks_since_us(),
             has_tier: self.config.has_tier,

@@ -226,7 +226,8 @@ impl Shard {
         declines
     }
 
-    fn is_full(&self) -> bool {
+    /// Whether the log takes no appends of data.
+    pub(crate) fn is_full(&self) -> bool {
         !self.has_space(self.space.room_bytes(self.writer.end()), Purpose::Data)
     }
 

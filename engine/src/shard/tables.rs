@@ -329,7 +329,8 @@ impl Shard {
 
     /// Whether that segment has copied records which no checkpoint knows of.
     pub(crate) fn table_waits_for_checkpoint(&self) -> bool {
-        !self.config.voters.is_sole() && self.next_to_leave().is_some_and(|next| self.peers.copies.may_forget(next))
+        self.tables.hot.keys().next().is_some_and(|next| self.peers.copies.may_forget(*next))
+            && self.next_to_leave().is_some()
     }
 
     fn begin_table(&mut self, effects: &mut Effects) {
