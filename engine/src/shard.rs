@@ -33,6 +33,7 @@ mod read;
 mod recover;
 mod replay;
 mod restore;
+mod shortage;
 mod shown;
 mod stage;
 mod state;
@@ -594,7 +595,8 @@ impl Shard {
     }
 
     fn prepare_segment(&mut self, now: Now, effects: &mut Effects) {
-        let is_stuck = self.is_stuck();
+        // Votes cannot be refused, and a replica that writes none holds up the others.
+        let is_stuck = self.is_stuck() || (self.space.is_awaited() && !self.config.voters.is_sole());
         self.space.stuck(is_stuck);
         let Some(prepare) = self.space.prepare(now.mono_us) else { return };
         let header = SegmentHeader { segment: prepare.segment, ..segment_header(&self.config) };

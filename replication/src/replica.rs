@@ -498,6 +498,16 @@ impl Replica {
         }
     }
 
+    /// Another replica had better copy the group than get the entries that are applied here, if it lacks any of them.
+    pub fn leave_behind(&mut self, to: ReplicaId) {
+        let log = &self.node.raft.raft_log;
+        let lacks = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
+        if let (true, Ok(index_term)) = (lacks, log.term(log.applied)) {
+            let behind = Message { index: log.applied, index_term, ..Message::new(MessageKind::Behind, self.term()) };
+            self.sends.push_back((to, behind));
+        }
+    }
+
     /// Counts the time that has passed for who follows, but stands for no election: what somebody says now may be that he leads.
     fn count_time(&mut self, now_us: u64) {
         if self.is_leader() || self.next_tick_us == 0 || now_us < self.next_tick_us {

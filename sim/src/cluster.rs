@@ -7,6 +7,7 @@
 //! - appends that follow one another are in that order, what was refused is nowhere;
 //! - streams and basins that come and go leave nothing behind;
 //! - sessions, leases, access tokens and readers keep what they promise, whoever leads;
+//! - logs that were full, one or all, have room again after a trim;
 //! - when faults end, every group serves again, and all that was acknowledged is read back.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,6 +25,7 @@ use replication::{ReplicaId, Voters};
 
 use crate::bucket::{Bucket, SLOW_DOWN};
 use crate::cluster::clients::{CLIENTS, STREAMS, Sent, Written};
+use crate::cluster::flood::Flood;
 use crate::cluster::grow::Growth;
 use crate::cluster::holds::Holds;
 use crate::cluster::leases::{Fence, Wish, Worker};
@@ -39,6 +41,7 @@ use crate::rng::Rng;
 mod clients;
 mod damage;
 mod finish;
+mod flood;
 mod grow;
 mod holds;
 mod leases;
@@ -123,6 +126,8 @@ enum Who {
     Issuer,
     /// Who makes streams and lets them go.
     Mayor,
+    /// Who fills the logs, and empties them again.
+    Flood,
 }
 
 /// What a client waits for.
@@ -170,6 +175,7 @@ struct Cluster {
     readers: Vec<Reader>,
     tokens: Tokens,
     mayor: Mayor,
+    flood: Option<Flood>,
     streams: Vec<Written>,
     leaders: BTreeMap<(GroupId, u64), usize>,
     digests: BTreeMap<(GroupId, u64), u32>,
@@ -275,6 +281,7 @@ impl Cluster {
             readers: Vec::new(),
             tokens: Tokens::default(),
             mayor: Mayor::default(),
+            flood: None,
             streams: (0..STREAMS).map(|_| Written::default()).collect(),
             rng,
             now_us: 1_000_000,
@@ -522,22 +529,27 @@ impl Cluster {
     }
 
     fn begin(&mut self, node: usize, work: Work) {
+        let is_slow = self.nodes[node].slow_until_us > self.now_us;
         let base_us = match &work {
             Work::Write { .. } => self.rng.between(60, 260),
             Work::Prepare { .. } => self.rng.between(1_000, 30_000),
             Work::Read { .. } | Work::ReadTable { .. } => self.rng.between(50, 400),
+            // So long that the one overtakes the other, and a crash finds it so.
+            Work::Checkpoint(_) | Work::Table(_) if self.has_faults && !is_slow && self.rng.one_in(20) => {
+                self.rng.below(1_000_000)
+            }
             Work::Checkpoint(_) | Work::Table(_) => self.rng.between(50, 3_000),
             // Much happens meanwhile, now and then.
             Work::Tier(TierJob::List(_)) => self.rng.between(1_000, 5_000_000),
             Work::Tier(_) => self.rng.between(1_000, 100_000),
         };
-        let slow = if self.nodes[node].slow_until_us > self.now_us { 50 } else { 1 };
+        let slow = if is_slow { 50 } else { 1 };
         let id = self.nodes[node].disk.begin(work);
         self.soon(base_us * slow, node, What::DiskEnd(id));
     }
 
     fn disk_end(&mut self, node: usize, id: WorkId) -> Option<Event> {
-        let fails = self.has_faults && self.rng.clone().one_in(10);
+        let (fails, is_flooded) = (self.has_faults && self.rng.clone().one_in(10), self.is_flooded());
         let Node { disk, holds, full_until_us, .. } = &mut self.nodes[node];
         if *full_until_us > self.now_us
             && let Some(event) = disk.run_out(id)
@@ -558,6 +570,9 @@ impl Cluster {
             Work::Prepare { segment, .. } => Event::SegmentReady { segment },
             Work::Checkpoint(_) => Event::CheckpointWritten,
             Work::Table(job) => Event::TableDone(disk.make(job)),
+            Work::Tier(TierJob::Store(cut)) if is_flooded => {
+                Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into())))
+            }
             Work::Tier(TierJob::Store(cut)) => {
                 let stored = disk.cut(&cut).map(|(stored, object)| {
                     if stored.chunk.is_some() {

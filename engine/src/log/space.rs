@@ -290,10 +290,10 @@ impl Space {
     /// What it holds, in words for the simulator.
     #[must_use]
     pub fn doing(&self) -> String {
-        let Self { live, rows, current, ready, waiting, emptied, elsewhere, replay_from, .. } = self;
+        let Self { live, rows, current, ready, waiting, emptied, elsewhere, replay_from, segments_max, .. } = self;
         format!(
             "entries {live:?}, rows {rows:?}, current {current:?}, ready {ready:?}, waiting {waiting:?}, emptied {emptied:?}, \
-             elsewhere {elsewhere:?}, replay from {replay_from:?}"
+             elsewhere {elsewhere:?}, replay from {replay_from:?}, {segments_max} at most"
         )
     }
 
@@ -312,6 +312,12 @@ impl Space {
     #[must_use]
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Whether the writer waits for a segment.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        self.is_awaited && !self.has_ready()
     }
 
     /// Takes the next ready segment into use; `None` when none is ready.

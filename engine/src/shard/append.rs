@@ -23,6 +23,8 @@ pub(crate) enum Purpose {
     Data,
     /// Configurations, fences, leases: little, but as often as somebody likes.
     Change,
+    /// Frames of other replicas, which a leader has had room for. What they leave is for votes.
+    Following,
     /// Frames that are moved so that the segments they lie in come free.
     Moving,
     /// Trims, deletions, revocations: they end.
@@ -34,7 +36,7 @@ impl Purpose {
         match self {
             Self::Data => RESERVE_BYTES + moving_bytes(segment_bytes),
             Self::Change => LAST_BYTES + moving_bytes(segment_bytes),
-            Self::Moving => LAST_BYTES,
+            Self::Following | Self::Moving => LAST_BYTES,
             Self::Room => 0,
         }
     }
@@ -153,7 +155,7 @@ impl Shard {
     /// Refuses what takes log when there is none but the reserve, or no memory to index it.
     pub(crate) fn check_space(&mut self, purpose: Purpose) -> Result<(), Refusal> {
         let room = self.space.room_bytes(self.writer.end());
-        if self.has_space(room, purpose) {
+        if self.has_space(room, purpose) && self.peers.shortages.allow(purpose) {
             return Ok(());
         }
         if self.hasten_trims() {
@@ -197,22 +199,26 @@ impl Shard {
 
     /// Whether there is log for it, and memory to index it, with `room` bytes to write.
     pub(crate) fn has_space(&self, room: u64, purpose: Purpose) -> bool {
+        self.has_log(room, purpose) && !(purpose == Purpose::Data && self.is_index_full())
+    }
+
+    /// Whether there is log for it.
+    pub(crate) fn has_log(&self, room: u64, purpose: Purpose) -> bool {
         let mut leaves_bytes = purpose.leaves_bytes(self.geometry.segment_bytes);
         if purpose == Purpose::Moving && self.space.cannot_make() {
             // What is moved gains nothing before its segment is left for another one: what is left is for trims and deletions.
             leaves_bytes = RESERVE_BYTES;
         }
-        if matches!(purpose, Purpose::Data | Purpose::Change) {
-            if self.space.cannot_make() {
-                // What is not to be had cannot be kept, and comes back without our doing.
-                leaves_bytes -= moving_bytes(self.geometry.segment_bytes);
-            }
+        if matches!(purpose, Purpose::Data | Purpose::Change) && self.space.cannot_make() {
+            // What is not to be had cannot be kept, and comes back without our doing.
+            leaves_bytes -= moving_bytes(self.geometry.segment_bytes);
+        }
+        if matches!(purpose, Purpose::Data | Purpose::Change | Purpose::Following) {
             leaves_bytes += self.space.spare_bytes();
         }
         let needed = self.writer.pending_bytes() + MARGIN_BYTES + leaves_bytes;
-        let index_full = purpose == Purpose::Data && self.is_index_full();
         // A log that is still getting its first segment is not full: the request waits in the open extent.
-        (room >= needed && !index_full) || (self.space.current().is_none() && room > 0)
+        room >= needed || (self.space.current().is_none() && room > 0)
     }
 
     /// Whether the index has all the memory that it may have, and tables do not take its entries: they cannot be written.

@@ -214,11 +214,9 @@ impl Shard {
                 if self.checkpoint.damage == Damage::LeftBehind {
                     self.checkpoint.damage = Damage::None;
                 }
-                self.peers.copies.saved();
+                self.copies_saved();
                 self.stats.checkpoints_total += 1;
                 self.peers.copies.turn(CopyState::Checkpoint, CopyState::InForce);
-                // What the log has of a group that is being copied counts no more after a crash, either.
-                self.state.groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.undead = None);
                 self.replay_from_checkpoint();
                 return self.go_on(now, effects);
             }

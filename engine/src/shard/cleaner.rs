@@ -278,6 +278,11 @@ impl Shard {
         }
         self.cleaner.retry_at_us = None;
         self.cleaner.earn(now, self.bytes_to_move_per_s());
+        if self.tables_wait_for_others() {
+            // What is moved would take room and make none.
+            self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
+            return;
+        }
         let (mut left_bytes, mut left_looks) = (PORTION_BYTES, LOOKS_MAX);
         while let Some(row) = self.cleaner.todo.last().copied() {
             if self.cleaner.credit.0 < CREDIT_BYTES_MIN || left_bytes == 0 || left_looks == 0 {
@@ -331,6 +336,11 @@ impl Shard {
         self.cleaner.piece = None;
     }
 
+    /// Whether a segment that was left has an entry which is durable here and not decided: neither it nor any behind it gets a table until then.
+    fn tables_wait_for_others(&self) -> bool {
+        self.geometry.segment(self.applied_to()) < self.geometry.segment(self.applied_end)
+    }
+
     /// Twice as much whenever half of the room is gone: who has room in plenty must not see in his appends that any is made.
     fn bytes_to_move_per_s(&self) -> u64 {
         if self.is_tight() {
@@ -369,6 +379,9 @@ impl Shard {
     fn leaves_segment_us(&self) -> Option<u64> {
         let moved = self.cleaner.moved.get(&self.space.current()?)?;
         if !self.cleaner.todo.is_empty() || self.cleaner.wanted.after.is_some() || !self.space.has_ready() {
+            return None;
+        }
+        if self.tables_wait_for_others() {
             return None;
         }
         let room = self.space.room_bytes(self.writer.end());

@@ -9,6 +9,9 @@
 //! From the first row until that checkpoint is in force nothing else of the group's log counts here, and it is no leader. Every entry that
 //! is missing is on a quorum without this replica, so whoever may lead lacks none of them. A crash costs what was copied since the last
 //! checkpoint.
+//!
+//! A copy that finds no room goes through the rest of the rows without their records: what is trimmed or deleted there goes here, too. Then the
+//! group stays as a crash would leave it, and the next has its turn, since it may be that one whose dead records fill the log.
 
 mod source;
 
@@ -50,6 +53,14 @@ pub(crate) struct Copies {
     unsaved: Option<SegmentNo>,
     /// The same of those before, until a checkpoint with them is in force.
     saving: Option<SegmentNo>,
+    /// Segments that a copy has taken records from since the last checkpoint was begun. No entry says that these are gone, so a start looks for them.
+    held: BTreeSet<SegmentNo>,
+    /// The same of those before, until a checkpoint without them is in force.
+    held_before: Vec<SegmentNo>,
+    /// A copy was put aside, and a checkpoint would make room.
+    owes_checkpoint: bool,
+    /// The group whose copy was last put aside for want of room, and when the next is begun; until all groups are whole.
+    put_aside: Option<(usize, u64)>,
 }
 
 /// A group that is being copied. One at a time: the others wait.
@@ -76,6 +87,8 @@ struct Copying {
     /// Those in the log that are not known to be durable, each with its extent.
     written: VecDeque<(Lsn, BatchOp)>,
     state: CopyState,
+    /// Since when it goes without records, for want of room.
+    short_since_us: Option<u64>,
 }
 
 /// How far a copy is.
@@ -116,7 +129,12 @@ impl Copies {
 
     /// Whether a copy waits for a checkpoint.
     pub(crate) fn wants_checkpoint(&self) -> bool {
-        self.made.as_ref().is_some_and(|made| made.state == CopyState::Complete)
+        self.owes_checkpoint || self.made.as_ref().is_some_and(|made| made.state == CopyState::Complete)
+    }
+
+    /// Whether a group is not whole for want of room.
+    pub(crate) const fn lack_room(&self) -> bool {
+        self.put_aside.is_some()
     }
 
     /// Whether a crash would forget records that were copied into this segment. It gets no table then: they would be copied again, in other
@@ -128,11 +146,8 @@ impl Copies {
     /// A checkpoint is begun, which has all that was copied by now.
     pub(crate) fn begin_saving(&mut self) {
         self.saving = self.saving.or(self.unsaved.take());
-    }
-
-    /// It is in force.
-    pub(crate) const fn saved(&mut self) {
-        self.saving = None;
+        self.held_before.extend(std::mem::take(&mut self.held));
+        self.owes_checkpoint = false;
     }
 
     fn moves_on(&mut self) {
@@ -191,6 +206,7 @@ impl Copying {
             frames: VecDeque::new(),
             written: VecDeque::new(),
             state: CopyState::NotYet,
+            short_since_us: None,
         }
     }
 
@@ -213,11 +229,8 @@ impl Shard {
 
     /// Time has passed: what was not answered is asked again, of another; and what a crash interrupted is begun.
     pub(crate) fn mind_copies(&mut self, now: Now, effects: &mut Effects) {
-        if self.peers.copies.made.is_none()
-            && let Some(at) = self.state.groups.iter().position(|group| group.is_partial)
-        {
-            let of = self.config.voters.next_voting(self.config.voters.me);
-            self.peers.copies.made = Some(Copying::new(at, of));
+        if self.peers.copies.made.is_none() {
+            self.take_up_copy(now);
         }
         let Some(made) = &mut self.peers.copies.made else { return };
         if now.mono_us >= made.again_us
@@ -229,6 +242,43 @@ impl Shard {
             self.ask(now, asked, effects);
         }
         self.copy_on(now, effects);
+    }
+
+    /// Begins with the next group that is here in part, if its time has come.
+    fn take_up_copy(&mut self, now: Now) {
+        let (groups, voters) = (&self.state.groups, &self.config.voters);
+        let (first, from_us) = self.peers.copies.put_aside.map_or((0, 0), |(last, from_us)| (last + 1, from_us));
+        match (first..groups.len()).chain(0..first).find(|at| groups[*at].is_partial) {
+            Some(at) if now.mono_us >= from_us => {
+                let leader = groups[at].replica.leader().filter(|leader| *leader != voters.me);
+                self.lacks(at, leader.unwrap_or_else(|| voters.next_voting(voters.me)));
+            }
+            Some(_) => {}
+            None => self.peers.copies.put_aside = None,
+        }
+    }
+
+    /// All rows were seen, and there was no room for the records of some.
+    fn put_copy_aside(&mut self, now: Now, at: usize, short_since_us: u64) {
+        let (copies, group) = (&mut self.peers.copies, &self.state.groups[at]);
+        let pause_us = (ASIDE_PAUSES * (now.mono_us - short_since_us)).clamp(PAUSE_US, ASIDE_US_MAX);
+        (copies.made, copies.put_aside) = (None, Some((at, now.mono_us + pause_us)));
+        copies.owes_checkpoint = group.undead.is_some() || !copies.held.is_empty() || !copies.held_before.is_empty();
+        if let Some(current) = self.space.current() {
+            // No stream has more here than its row said.
+            self.state.ends.bound(current, at, group.rows_to.max(group.applied_index));
+        }
+        self.tier.look();
+    }
+
+    /// A checkpoint is in force, with all that copies had done when it was begun.
+    pub(crate) fn copies_saved(&mut self) {
+        self.peers.copies.saving = None;
+        for segment in std::mem::take(&mut self.peers.copies.held_before) {
+            self.space.release(self.geometry.start(segment));
+        }
+        // What the log has of a group that is being copied counts no more after a crash, either.
+        self.state.groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.undead = None);
     }
 
     fn ask(&mut self, now: Now, asked: Copy, effects: &mut Effects) {
@@ -259,10 +309,11 @@ impl Shard {
                 CopyState::InForce => return self.go_on_behind_copy(group),
             }
             let Some((age, row)) = made.rows.pop_front() else {
-                match made.next.take() {
-                    Some(next) => return self.ask(now, Copy::WantsRows(next), effects),
-                    None => return self.copied(now, group, effects),
-                }
+                return match (made.next.take(), made.short_since_us) {
+                    (Some(next), _) => self.ask(now, Copy::WantsRows(next), effects),
+                    (None, Some(since_us)) => self.put_copy_aside(now, group, since_us),
+                    (None, None) => self.copied(now, group, effects),
+                };
             };
             match self.begin_row(now, group, age, &row, effects) {
                 Found::Here => self.peers.copies.moves_on(),
@@ -270,6 +321,7 @@ impl Shard {
                     self.end_row(group, age, *row);
                     self.peers.copies.moves_on();
                 }
+                Found::Lacks(_) if !self.has_room_to_copy(now) => self.peers.copies.moves_on(),
                 Found::Lacks(from) => {
                     let wanted = Copy::WantsPlaces(row.id, from);
                     self.peers.copies.made.as_mut().expect("just seen").rows.push_front((age, row));
@@ -286,6 +338,17 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// Whether the copy takes records. Once it has left some out it takes no more.
+    fn has_room_to_copy(&mut self, now: Now) -> bool {
+        let has_log = self.has_log_to_follow(self.peers.followed_bytes);
+        let Some(made) = &mut self.peers.copies.made else { return false };
+        if !has_log {
+            made.short_since_us.get_or_insert(now.mono_us);
+            made.frames.clear();
+        }
+        made.short_since_us.is_none()
     }
 
     /// Somebody has answered: whoever it is, if that is the question.
@@ -364,8 +427,8 @@ impl Shard {
                 // is newer here.
                 let helps = |group: &GroupRow| group.applied_index > *applied_index || *is_partial;
                 let Some(group) = came.group.filter(helps) else {
-                    // Whoever was asked is behind as well.
-                    made.asked = Some(Copy::WantsRows(Cursor::Start));
+                    // Whoever leads by now is no further, and may need this replica. It is told again if it lacks something.
+                    self.peers.copies.made = None;
                     return;
                 };
                 *is_partial = true;
@@ -423,6 +486,11 @@ impl Shard {
     fn do_copied(&mut self, now: Now, at: usize, op: &ControlOp, effects: &mut Effects) {
         let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
         let change = self.state.apply_control(at, index, op);
+        for entry in &change.released {
+            if self.peers.copies.held.insert(self.geometry.segment(entry.lsn)) {
+                self.space.retain(entry.lsn);
+            }
+        }
         self.carry(group, change, now.mono_us, effects);
     }
 
@@ -485,7 +553,7 @@ impl Shard {
         loop {
             let frames = self.peers.copies.made.as_ref().and_then(|made| made.frames.front());
             let Some(bytes) = frames.map(|(_, payload)| payload.len()) else { return };
-            if !self.make_room(now, bytes, effects) {
+            if !self.has_room_to_copy(now) || !self.make_room(now, bytes, effects) {
                 return;
             }
             let Some(made) = &mut self.peers.copies.made else { return };
@@ -615,3 +683,6 @@ const AGAIN_US: u64 = 500_000;
 const IN_VAIN_MAX: u32 = 4;
 /// What is about to change is looked at again after this.
 const PAUSE_US: u64 = 100_000;
+/// Behind a copy that found no room, so many times what its rows took; and no longer than this.
+const ASIDE_PAUSES: u64 = 4;
+const ASIDE_US_MAX: u64 = 2_000_000;

@@ -33,6 +33,7 @@ use crate::shard::handover::Handover;
 use crate::shard::own_disk::OwnDisk;
 use crate::shard::read::Waiting;
 use crate::shard::replay::op_of;
+use crate::shard::shortage::Shortages;
 use crate::shard::shown::Waits;
 use crate::shard::stage::Staged;
 use crate::shard::timer::earliest;
@@ -42,6 +43,8 @@ use crate::shard::timer::earliest;
 pub(crate) struct Peers {
     /// What has to be durable, until it has its place in the log, in order.
     followed: VecDeque<Followed>,
+    /// Invariant: those of all frames in `followed`.
+    pub(crate) followed_bytes: u64,
     /// What they are to be told.
     outbox: VecDeque<(usize, ReplicaId, Message)>,
     /// When the groups want to be called again, and when they were called last.
@@ -61,6 +64,7 @@ pub(crate) struct Peers {
     pub(crate) fates: Fates,
     pub(crate) handover: Handover,
     pub(crate) own_disk: OwnDisk,
+    pub(crate) shortages: Shortages,
 }
 
 /// What a consensus wants to have durable that does not come of what is staged here.
@@ -87,6 +91,7 @@ impl Peers {
         let (followed, outbox, barrier) = (VecDeque::new(), VecDeque::new(), Barrier::default());
         Self {
             followed,
+            followed_bytes: 0,
             outbox,
             next_wake_us: None,
             woken_us: 0,
@@ -101,6 +106,7 @@ impl Peers {
             fates: Fates::default(),
             handover: Handover::default(),
             own_disk: OwnDisk::default(),
+            shortages: Shortages::default(),
         }
     }
 
@@ -121,7 +127,7 @@ impl Shard {
         effects: &mut Effects,
     ) {
         self.peers.handover.heard(now, from);
-        let message = match (message, self.state.group(group)) {
+        let mut message = match (message, self.state.group(group)) {
             (PeerMessage::Copy(copy), Some(at)) if self.config.voters.all.contains(&from) => {
                 return self.copy_said(now, from, at, (copy, &frames), effects);
             }
@@ -130,7 +136,7 @@ impl Shard {
                 return;
             }
             // What it says goes on behind a log that is not here.
-            (PeerMessage::Consensus(Message { kind: MessageKind::Append, .. }), Some(at))
+            (PeerMessage::Consensus(Message { kind: MessageKind::Append | MessageKind::Behind, .. }), Some(at))
                 if self.peers.copies.is_of(at) || self.state.groups[at].is_partial =>
             {
                 return;
@@ -149,6 +155,8 @@ impl Shard {
             self.stats.peers_refused_total += 1;
             return;
         };
+        self.cut_to_room(&mut message);
+        self.hear_shortage(now, at, from, &message);
         self.peers.behind.answered(from, at, &message);
         let replica = &mut self.state.groups[at].replica;
         if replica.receive(now.mono_us, from, message).is_err() {
@@ -174,6 +182,7 @@ impl Shard {
         self.peers.woken_us = now.mono_us;
         let groups = 0..self.state.groups.len();
         self.peers.next_wake_us = groups.clone().filter_map(|at| self.state.groups[at].replica.wake(now.mono_us)).min();
+        self.mind_shortages(now);
         for at in groups.clone() {
             self.settle_role(now, at, effects);
             self.hear(at, &mut Vec::new(), effects);
@@ -220,6 +229,7 @@ impl Shard {
                     if let Some(first) = entries.front() {
                         self.forget_from(at, first.head.index);
                     }
+                    self.peers.followed_bytes += entries.iter().map(|sent| sent.frames.len() as u64).sum::<u64>();
                     self.peers.followed.push_back(Followed { group: at, number, promises: hard_state, entries });
                 }
                 Output::Send(to, message) => self.peers.outbox.push_back((at, to, message)),
@@ -234,7 +244,9 @@ impl Shard {
     /// committed before it has its place in the log here. Whoever waits for one of them hears when it is certain what became of it.
     pub(crate) fn forget_from(&mut self, at: usize, index: u64) {
         for waiting in self.peers.followed.iter_mut().filter(|waiting| waiting.group == at) {
-            waiting.entries.retain(|sent| sent.head.index < index);
+            let stays = waiting.entries.partition_point(|sent| sent.head.index < index);
+            self.peers.followed_bytes -=
+                waiting.entries.drain(stays..).map(|sent| sent.frames.len() as u64).sum::<u64>();
         }
         if index <= self.state.groups[at].last().0 {
             let dead = self.state.groups[at].overwrite(index, UNPLACED);
@@ -274,6 +286,7 @@ impl Shard {
                 return false;
             }
             let sent = next.entries.pop_front().expect("just seen");
+            self.peers.followed_bytes -= sent.frames.len() as u64;
             self.put_entry(now, at, sent);
         }
         if Mutation::FollowerToldEarly.is_on() {
@@ -392,6 +405,7 @@ impl Shard {
     /// Sends what other replicas are to be told, with the frames that belong to it.
     pub(crate) fn send_peers(&mut self, now: Now, effects: &mut Effects) {
         while let Some((group, to, message)) = self.peers.outbox.pop_front() {
+            let Some(message) = self.fit_to_room(group, to, message) else { continue };
             let committed = self.state.groups[group].committed;
             if let Some(message) = self.peers.behind.hold(to, group, message, committed) {
                 self.send_peer(to, group, message, effects);
@@ -404,6 +418,7 @@ impl Shard {
             if groups[group].replica.term() != message.term {
                 continue;
             }
+            let Some(message) = self.fit_to_room(group, to, message) else { continue };
             if let Some(last) = self.send_peer(to, group, message, effects) {
                 self.peers.behind.sent(now, to, group, last);
             }

@@ -317,7 +317,7 @@ const STEADY_US: u64 = 3_000_000;
 /// How often it is looked for a group that is not at home.
 const LOOK_US: u64 = 250_000;
 /// A node that lacks more entries has to catch up first.
-const LAG_MAX: u64 = 256;
+pub(crate) const LAG_MAX: u64 = 256;
 /// Says beside [`MessageKind::Stand`](replication::MessageKind) that the operator wants it; else there are the seconds for which the sender wants to lead
 /// nothing.
 const STAYS: u64 = u64::MAX;

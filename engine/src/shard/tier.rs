@@ -62,6 +62,8 @@ pub(crate) struct Ends {
     /// Of a log of which no segment is noted. Empty where there is no tier, and nothing is noted.
     base: Box<[u64]>,
     segments: BTreeMap<SegmentNo, Box<[u64]>>,
+    /// Of groups that are partly copied: segments before this one have nothing behind this entry. That they have all up to it is not said.
+    bounds: BTreeMap<usize, (SegmentNo, u64)>,
 }
 
 /// What this replica does about the tier.
@@ -121,7 +123,7 @@ impl Ends {
     pub(crate) fn new(base: Box<[u64]>, mut segments: BTreeMap<SegmentNo, Box<[u64]>>) -> Self {
         // A checkpoint of other groups is refused, but only once the log was looked at.
         segments.retain(|_, ends| ends.len() == base.len());
-        Self { base, segments }
+        Self { base, segments, bounds: BTreeMap::new() }
     }
 
     /// An entry of a group was applied that lies in this segment. `None`: what lies there of the group is of no entry that can be told.
@@ -140,9 +142,15 @@ impl Ends {
         }
     }
 
+    /// Segments before this one have nothing of a group behind this entry. An earlier word stands until the tier has come to it, or it never would.
+    pub(crate) fn bound(&mut self, segment: SegmentNo, group: usize, index: u64) {
+        self.bounds.entry(group).or_insert((segment, index));
+    }
+
     /// Up to which entry a segment may have anything of a group; `None` when that is not known yet.
     fn of(&self, segment: SegmentNo, group: usize) -> Option<u64> {
-        self.segments.range(segment..).map(|(_, ends)| ends[group]).find(|end| *end != UNKNOWN)
+        let bound = || self.bounds.get(&group).filter(|(before, _)| segment < *before).map(|(_, index)| *index);
+        self.segments.range(segment..).map(|(_, ends)| ends[group]).find(|end| *end != UNKNOWN).or_else(bound)
     }
 
     /// The entry up to which a group has nothing behind this segment; `None` when that is not known.
@@ -376,6 +384,7 @@ impl Shard {
             tier.through = next;
         }
         tier.waiting_us.retain(|segment, _| *segment > tier.through);
+        state.ends.bounds.retain(|_, (before, _)| before.0 > tier.through.0 + 1);
         state.ends.segments = state.ends.segments.split_off(&SegmentNo(tier.through.0 + 1));
     }
 

@@ -65,7 +65,7 @@ impl Cluster {
         self.workers = (0..WORKERS).map(|at| self.new_worker(at)).collect();
         let clients = (0..CLIENTS).map(Who::Client).chain((0..SESSIONS).map(Who::Session));
         let clients = clients.chain((0..WORKERS).map(Who::Worker)).chain((0..READERS).map(Who::Reader));
-        clients.chain([Who::Issuer, Who::Mayor]).for_each(|who| self.act_again(who, 1_000));
+        clients.chain([Who::Issuer, Who::Mayor, Who::Flood]).for_each(|who| self.act_again(who, 1_000));
     }
 
     pub(super) fn act(&mut self, who: Who) {
@@ -76,6 +76,7 @@ impl Cluster {
             Who::Reader(at) => self.drive_reader(at),
             Who::Issuer => self.drive_tokens(),
             Who::Mayor => self.drive_mayor(),
+            Who::Flood => self.drive_flood(),
         }
     }
 
@@ -152,9 +153,13 @@ impl Cluster {
             parts.push(Part::Trim(up_to));
             written.trimmed = written.trimmed.max(up_to);
         }
+        self.append_of(attempt, stream, &parts)
+    }
+
+    pub(super) fn append_of(&self, attempt: Attempt, stream: usize, parts: &[Part<'_>]) -> Append {
         Append {
             target: self.target(stream),
-            batch: payload::batch(attempt, &parts, None),
+            batch: payload::batch(attempt, parts, None),
             match_seq_num: None,
             fencing_token: None,
             create: Some(StreamSpec { config: self.config_of(stream), cipher: None }),
@@ -336,8 +341,7 @@ impl Cluster {
                 Some(reply) => return Ok(reply),
             }
         }
-        let doing: Vec<_> = self.nodes.iter().filter_map(|node| node.shard.as_ref()).map(Shard::doing).collect();
-        Err(format!("nobody does {op:?} within ten seconds: {refusals:?}; {}", doing.join("\n")))
+        Err(format!("nobody does {op:?} within ten seconds: {refusals:?}\n{}", self.doing()))
     }
 
     pub(super) fn make_basin(&mut self) -> Result<(), Broken> {

@@ -23,6 +23,7 @@ impl Cluster {
         for node in &mut self.nodes {
             (node.paused_until_us, node.slow_until_us, node.full_until_us) = (0, 0, 0);
         }
+        self.end_flood()?;
         self.finish_growing()?;
         self.finish_resizing()?;
         // Whoever waits for the tier hears of it by then.
@@ -79,9 +80,7 @@ impl Cluster {
             }
             let applied = applied(&self.nodes);
             if applied.iter().any(|index| *index < last) {
-                let shards = self.nodes.iter().filter_map(|node| node.shard.as_ref());
-                let replicas: Vec<_> = shards.map(|shard| shard.replicas().find(|of| of.group == group)).collect();
-                return Err(format!("replicas of {group:?} have not caught up: {applied:?}, {replicas:?}"));
+                return Err(format!("replicas of {group:?} have not caught up: {applied:?}\n{}", self.doing()));
             }
         }
         self.look_at_tier()?;

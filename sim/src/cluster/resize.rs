@@ -87,14 +87,18 @@ impl Cluster {
             }
             self.go_on(1_000_000)?;
         }
+        Err(format!("nodes come and go without an end:\n{}", self.doing()))
+    }
+
+    /// What each node is at, in words.
+    pub(super) fn doing(&self) -> String {
         let of = |at: usize| {
             let Node { config, runs_with, shard, .. } = &self.nodes[at];
             let replicas: Vec<_> = shard.iter().flat_map(engine::shard::Shard::replicas).collect();
             let doing = shard.as_ref().map(engine::shard::Shard::doing);
             format!("node {at} runs with {runs_with:?}, and {:?} is recorded: {replicas:?}, {doing:?}", config.voters)
         };
-        let members: Vec<_> = self.members().into_iter().map(of).collect();
-        Err(format!("nodes come and go without an end:\n{}", members.join("\n")))
+        self.members().into_iter().map(of).collect::<Vec<_>>().join("\n")
     }
 }
 

@@ -27,6 +27,7 @@ pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool) -> 
     match seed % GROWS {
         0 if nodes_count > 1 => cluster.begin_alone(),
         1 if nodes_count > 2 => cluster.begin_smaller(),
+        _ if seed.is_multiple_of(FLOODS) => cluster.begin_flood(),
         _ => {}
     }
     let broken = catch(|| cluster.run(minutes)).err();
@@ -36,6 +37,8 @@ pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool) -> 
 
 /// Of so many seeds one begins with a single node, which the others join, and in another nodes come and go.
 const GROWS: u64 = 5;
+/// Of so many of the others one has logs that get full. Not of those: here nobody waits with a vote until the new node has all.
+const FLOODS: u64 = 3;
 
 /// What to run.
 #[derive(Debug)]
