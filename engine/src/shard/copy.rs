@@ -122,6 +122,11 @@ impl Copies {
         self.made.as_ref().is_some_and(|made| made.group == group)
     }
 
+    /// Whether a group is as far as its copy, and its consensus does not go on from there yet.
+    pub(crate) fn is_complete(&self, group: usize) -> bool {
+        self.made.as_ref().is_some_and(|made| made.group == group && made.state != CopyState::NotYet)
+    }
+
     /// Whether a group is being copied.
     pub(crate) const fn is_under_way(&self) -> bool {
         self.made.is_some()
@@ -364,7 +369,9 @@ impl Shard {
                     Cursor::Basins(Some(_)) | Cursor::Tokens(_) => applied_index < self.state.groups[group].basins_to,
                     Cursor::Basins(None) | Cursor::Streams(_) => applied_index < made.to.0,
                 };
-                if is_late {
+                // A start takes entries for committed up to the age of any row: so none may come later from a leader who was deposed by then.
+                let term = self.state.groups[group].replica.term();
+                if is_late || came.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
                     made.again_us = now.mono_us + PAUSE_US;
                     made.in_vain += 1;
                     if made.in_vain >= IN_VAIN_MAX {

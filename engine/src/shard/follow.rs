@@ -267,6 +267,10 @@ impl Shard {
 
     fn put_followed(&mut self, now: Now, next: &mut Followed, effects: &mut Effects) -> bool {
         let at = next.group;
+        if self.peers.copies.is_of(at) || self.state.groups[at].is_partial {
+            // Entries that were to take the place of dead ones may have been given up unwritten.
+            next.promises.commit = self.state.groups[at].written.commit;
+        }
         if planted!(self.state.groups[at].must_write(next.promises), PromiseUnwritten => false) {
             if !self.make_room_for_another(now, HARD_STATE_BYTES, effects) {
                 return false;

@@ -64,7 +64,13 @@ impl Shard {
         if from == Cursor::Start && !self.state.groups[at].replica.is_leader() {
             return;
         }
-        let Some((pieces, next)) = self.rows_from(at, &from) else { return };
+        let Some((mut pieces, next)) = self.rows_from(at, &from) else { return };
+        if from != Cursor::Start {
+            // In which term they are so.
+            let mut head = Pieces::default();
+            head.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
+            pieces = [head.finish(), pieces].concat().into();
+        }
         let applied_index = self.state.groups[at].applied_index;
         self.tell(to, at, Copy::Rows { from, next, applied_index, pieces }, Vec::new(), effects);
     }
