@@ -60,6 +60,7 @@ macro_rules! mutations {
                         | Self::LogFollowedToItsEnd
                         | Self::FullReplicaLeftAlone
                         | Self::QuorumFilled
+                        | Self::ForgottenRowMoved
                         | Self::CopyPromisedEarly
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
@@ -225,6 +226,7 @@ mutations! {
     FullReplicaLeftAlone, "full-replica-left-alone", "shard/shortage.rs", "A replica without room never hears of the trim that would make some";
     QuorumFilled, "quorum-filled", "shard/shortage.rs", "A leader takes appends that no quorum has room for";
     CopyPromisedEarly, "copy-promised-early", "shard/stage.rs", "The log says how far a copy has come that a crash would still forget";
+    ForgottenRowMoved, "forgotten-row-moved", "shard/tables/sweep.rs", "A row of records that a replica gets anew takes the place of a longer one";
     ReadBeforeQuorum, "read-before-quorum", "shard/read.rs", "A read goes on into records that no quorum has yet";
     CipherIgnored, "cipher-ignored", "shard/append.rs", "A batch is taken however it is sealed";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses the ciphers of streams";

@@ -17,7 +17,7 @@ use engine::event::{
     Effect, Effects, Event, GroupMessage, LeadOrder, LogReadId, Now, Op, PeerMessage, ReadFailure, Reply, Request,
     TierDone, TierJob,
 };
-use engine::log::Geometry;
+use engine::log::{Geometry, SegmentNo};
 use engine::shard::{EXTENT_BYTES_MIN, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{BasinId, GroupId, Routes, ShardId, TokenId};
@@ -67,6 +67,8 @@ struct Node {
     lost: Option<(ReplicaId, Holds)>,
     /// A bit has flipped in its log.
     is_damaged: bool,
+    /// Where bits have flipped, and the byte that was made of each.
+    flipped: Vec<(SegmentNo, usize, u8)>,
     /// Whether it belongs to the cluster now.
     is_member: bool,
     life: u32,
@@ -258,6 +260,7 @@ impl Cluster {
             holds: Holds::new(Geometry { segment_bytes }),
             lost: None,
             is_damaged: false,
+            flipped: Vec::new(),
             is_member: true,
             life: 0,
             lane: VecDeque::new(),

@@ -65,7 +65,8 @@
 //! **The law of moved rows.** Rows of a stream overlap only where records were written again elsewhere: rows of the copies
 //! have a greater place, each covers numbers of one older row only, and together they cover all of it that is not trimmed.
 //! So of two rows that cover a number any whose file exists may be read, and of two with the same key the one with the
-//! greater place stands for both.
+//! greater place stands for both. A replica that has got records a second time, in other pieces, has left rows beside those which overlap
+//! in any way and are as true: [`Lookup::looking_back`] finds what one of them hides.
 
 #![forbid(unsafe_code)]
 

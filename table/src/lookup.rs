@@ -18,13 +18,34 @@ pub struct Lookup {
     seek: Seek,
     /// Newest first.
     cursors: Vec<TableCursor>,
+    /// So many numbers before what is sought each table is entered.
+    back: u64,
 }
 
 impl Lookup {
     /// Begins a search in these tables, which are given from the newest to the oldest.
     #[must_use]
     pub fn new(seek: Seek, newest_first: impl IntoIterator<Item = Arc<Table>>) -> Self {
-        Self { seek, cursors: newest_first.into_iter().map(TableCursor::new).collect() }
+        Self { seek, cursors: newest_first.into_iter().map(TableCursor::new).collect(), back: 0 }
+    }
+
+    /// The same search from its beginning, for rows that overlap in any way: a row of up to `numbers_count` numbers is found though shorter ones
+    /// begin within it. It looks at all rows of as many numbers.
+    #[must_use]
+    pub fn looking_back(mut self, seek: Seek, numbers_count: u64) -> Self {
+        self.cursors.iter_mut().for_each(TableCursor::restart);
+        Self { seek, back: numbers_count, ..self }
+    }
+
+    /// Whether it is [`Lookup::looking_back`].
+    #[must_use]
+    pub const fn looks_back(&self) -> bool {
+        self.back > 0
+    }
+
+    /// Where tables are entered.
+    const fn entrance(&self) -> Seek {
+        Seek { from_seq_num: self.seek.from_seq_num.saturating_sub(self.back), ..self.seek }
     }
 
     /// What is sought now.
@@ -35,7 +56,7 @@ impl Lookup {
 
     /// The blocks that tables not asked yet would be asked for: who fetches them at once has the answer with the next step.
     pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
-        self.cursors.iter().filter_map(|cursor| cursor.wants(Some(&self.seek)))
+        self.cursors.iter().filter_map(|cursor| cursor.wants(Some(&self.entrance())))
     }
 
     /// Finds the next row. `blocks` has what was fetched; at least the block that the step before asked for. Rows that are not
@@ -46,10 +67,11 @@ impl Lookup {
         mut keep: impl FnMut(&Row) -> bool,
         looks_left: &mut u32,
     ) -> Step {
-        let Self { seek, cursors } = self;
+        let entrance = self.entrance();
+        let Self { seek, cursors, .. } = self;
         let mut next: Option<Row> = None;
         for cursor in cursors.iter_mut() {
-            match next_wanted(cursor, seek, &mut blocks, &mut keep, looks_left) {
+            match next_wanted(cursor, (&entrance, seek), &mut blocks, &mut keep, looks_left) {
                 Step::Found(row) if row.covers(seek.from_seq_num) => {
                     next = Some(row);
                     break;
@@ -76,13 +98,13 @@ impl Lookup {
 /// Takes a cursor to the first row that is sought and to be kept.
 fn next_wanted(
     cursor: &mut TableCursor,
-    seek: &Seek,
+    (entrance, seek): (&Seek, &Seek),
     blocks: &mut impl FnMut(BlockAt) -> Option<Block>,
     keep: &mut impl FnMut(&Row) -> bool,
     looks_left: &mut u32,
 ) -> Step {
     loop {
-        match cursor.ready(Some(seek), blocks, looks_left) {
+        match cursor.ready(Some(entrance), blocks, looks_left) {
             Peek::Need(at) => return Step::Need(at),
             Peek::Paused => return Step::Paused,
             Peek::Ready => {}
@@ -98,7 +120,7 @@ fn next_wanted(
         if *looks_left == 0 {
             return Step::Paused;
         }
-        cursor.pass(Some(seek), looks_left);
+        cursor.pass(Some(entrance), looks_left);
     }
 }
 

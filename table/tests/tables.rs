@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use common::{Disk, image, quiet, row, rows};
 use proptest::prelude::*;
-use table::{BadRow, Builder, FileId, Key, Merge, NotAdded, Place, Progress, Row, Table, TableId};
+use table::{
+    BadRow, Builder, FileId, Goal, Key, Lookup, Merge, NotAdded, Place, Progress, Row, Seek, Step, Table, TableId,
+};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
@@ -137,4 +139,17 @@ fn memory_is_32_bytes_per_block_and_file() {
     assert_eq!(table, common::open(&image), "bytes before the tail do not matter");
     assert_eq!(table.memory_bytes(), size_of::<Table>() + 32 * (info.blocks_count as usize + 4));
     assert!(image.len() <= 12 * rows.len(), "{} bytes per row", image.len() as f64 / rows.len() as f64);
+}
+
+#[test]
+fn a_row_that_shorter_ones_begin_in_is_found_by_looking_back() {
+    let long = Row { end_seq_num: 2000, ..quiet(1, 0, 2) };
+    let rows: Vec<_> = std::iter::once(long).chain((1..1000).map(|seq_num| quiet(1, seq_num, 1))).collect();
+    let mut disk = Disk::default();
+    let table = disk.write(TableId(9), 0, &rows);
+    let seek = Seek { group: long.key.group, stream: long.key.stream, from_seq_num: 1500, goal: Goal::Any };
+    let first = |lookup: &mut Lookup| lookup.step(|at| Some(disk.block(at)), |_| true, &mut 10_000);
+    let mut lookup = Lookup::new(seek, [table]);
+    assert_eq!(first(&mut lookup), Step::Nothing);
+    assert_eq!(first(&mut lookup.looking_back(seek, 2000)), Step::Found(long));
 }

@@ -33,6 +33,8 @@ pub(crate) struct Live {
     pub(crate) rows_count: u64,
     /// Of frames.
     pub(crate) bytes: u64,
+    /// Some of it must not be moved yet.
+    pub(crate) is_held: bool,
 }
 
 /// How much room the log has.
@@ -71,6 +73,10 @@ impl Gathering {
         }
     }
 
+    pub(crate) fn has_victims(&self) -> bool {
+        !self.victims.is_empty()
+    }
+
     pub(crate) const fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
@@ -102,6 +108,8 @@ pub(crate) struct Cleaner {
     moved_us: u64,
     /// Segments with rows that cannot be moved: they stay as they are.
     stuck: BTreeSet<SegmentNo>,
+    /// The same until the next sweep: see [`Live::is_held`].
+    held: BTreeSet<SegmentNo>,
     /// Segments with damage: what is in them is moved, whatever room there is. What is damaged comes from another replica.
     damaged: BTreeSet<SegmentNo>,
     /// The same, but they have no table yet.
@@ -139,7 +147,12 @@ impl Cleaner {
 
     /// Whether a segment is damaged, and was not moved yet as far as it can be. That shows in tables only later.
     fn wants_mending(&self, segment: SegmentNo) -> bool {
-        self.damaged.contains(&segment) && !self.stuck.contains(&segment) && !self.was_moved(segment)
+        self.damaged.contains(&segment) && self.may_move(segment)
+    }
+
+    /// Not what was moved already: it would be moved once more.
+    fn may_move(&self, segment: SegmentNo) -> bool {
+        !self.stuck.contains(&segment) && !self.held.contains(&segment) && !self.was_moved(segment)
     }
 
     /// Whether something was moved out of a segment, which tables do not show yet.
@@ -171,14 +184,13 @@ impl Cleaner {
             Room::Some if live_bytes < all_bytes / PART * ENOUGH_LIVE => LIVE_MAX,
             Room::Tight | Room::Some | Room::Plenty => ALWAYS_LIVE_MAX,
         };
+        self.held = live.iter().filter(|(_, live)| live.is_held).map(|(segment, _)| *segment).collect();
         self.stuck.retain(|segment| live.contains_key(segment));
         self.damaged.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
         let is_damaged = |segment: &SegmentNo| self.wants_mending(*segment);
         let is_sparse = |live: &Live| live.bytes < segment_bytes / PART * part_max;
-        // What was moved already would be moved once more.
-        let may_move = |segment: &SegmentNo| !self.stuck.contains(segment) && !self.was_moved(*segment);
         let mut sparse: Vec<_> =
-            held.into_iter().filter(|(s, l)| (is_sparse(l) || is_damaged(s)) && may_move(s)).collect();
+            held.into_iter().filter(|(s, l)| (is_sparse(l) || is_damaged(s)) && self.may_move(**s)).collect();
         sparse.sort_unstable_by_key(|(segment, live)| (!is_damaged(segment), live.bytes, **segment));
         let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
         for (segment, live) in sparse {
@@ -214,6 +226,11 @@ impl Cleaner {
         };
         rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.place));
         self.todo = rows;
+    }
+
+    /// A stream is gone, and may come back in other pieces.
+    pub(crate) fn forget(&mut self, (group, stream): (GroupId, StreamId)) {
+        self.todo.retain(|row| !row.key.is_of(group, stream));
     }
 
     /// Rows of what was moved to a segment.

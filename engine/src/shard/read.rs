@@ -485,6 +485,11 @@ impl Shard {
             };
             let keep = |row: &Row| space.knows(SegmentNo(row.place.file.0));
             match lookup.step(blocks, keep, &mut looks_left) {
+                step if entries.is_empty() && !lookup.looks_back() && may_hide_row(&step, &seek) => {
+                    lookup = lookup.looking_back(seek, ROW_NUMBERS_MAX);
+                }
+                // It overlaps the one before, and is the first of the next search.
+                Step::Found(row) if row.key.first_seq_num < end && !entries.is_empty() => break,
                 // Numbers are dense: below a row nothing is missing but what the timestamp rules out.
                 Step::Found(row) if row.key.first_seq_num > end && (seek.goal == Goal::Any || !entries.is_empty()) => {
                     break;
@@ -694,6 +699,19 @@ enum Progress {
     Fetch(Piece),
 }
 
+/// Whether a search has come to something else than the row in which what is sought begins. A replica that got records twice, behind damage or in a
+/// second copy, still has rows of the first time.
+fn may_hide_row(step: &Step, seek: &Seek) -> bool {
+    let is_older = |row: &Row| matches!(seek.goal, Goal::Timestamp(sought) if row.first_timestamp < sought);
+    match step {
+        Step::Found(row) => row.key.first_seq_num > seek.from_seq_num && !is_older(row),
+        Step::Nothing => true,
+        Step::Need(_) | Step::Paused => false,
+    }
+}
+
+/// No row has more records: its frames are a MiB or so.
+const ROW_NUMBERS_MAX: u64 = 1 << 18;
 /// Frames that a read looks at in one step, of whatever stream: about a millisecond. One that needs more answers with what
 /// it has, or goes on in another step.
 const LOOKS_MAX: u32 = 8192;

@@ -531,6 +531,9 @@ impl Shard {
             next += 1;
             let place = self.state.group(*group).expect("what is listed is of a group of this shard");
             let Some(stream) = self.state.groups[place].agreed.catalog.get_mut(*id) else { continue };
+            if let Some(sweep) = self.tables.sweep.as_mut().filter(|_| !self.config.voters.is_sole()) {
+                sweep.misses((*group, *id), stream.index.first_hot(stream.tail.seq_num));
+            }
             for entry in stream.index.leave(segment, self.geometry) {
                 self.space.release(entry.lsn);
                 left_count += 1;

@@ -21,14 +21,25 @@ impl Node {
         let end = |node: &Self| Shard::recover(node.config.clone(), &node.disk).map(|(_, recovered)| recovered.end);
         let before = end(self);
         flip(self);
-        match end(self) {
-            Err(refusal) if refusal.is_passable => Some(true),
+        let is_met = match end(self) {
+            Err(refusal) if refusal.is_passable => true,
             // The last ones are taken for torn.
-            found @ Ok(_) if later && found == before => Some(false),
+            found @ Ok(_) if later && found == before => false,
             Ok(_) | Err(_) => {
                 flip(self);
-                None
+                return None;
             }
+        };
+        self.flipped
+            .extend(self.disk.bytes_mut(segment).and_then(|bytes| Some((segment, offset, *bytes.get(offset)?))));
+        Some(is_met)
+    }
+
+    /// Bits flip back: whatever is not found from now on was lost by the node itself.
+    pub(super) fn unflip(&mut self) {
+        for (segment, offset, flipped) in self.flipped.drain(..).rev() {
+            let byte = self.disk.bytes_mut(segment).and_then(|bytes| bytes.get_mut(offset));
+            byte.into_iter().filter(|byte| **byte == flipped).for_each(|byte| *byte ^= 1);
         }
     }
 

@@ -39,9 +39,12 @@ impl Cluster {
         self.look_at_restored()
     }
 
-    /// Each replica in turn leads, and has all records itself: where no log was damaged none has to ask another.
+    /// Each replica in turn leads, and has all records itself: none has to ask another, once no bit is flipped any more.
     fn look_at_each_replica(&mut self) -> Result<(), Broken> {
+        let misses = |node: &Node| node.shard.as_ref().map_or(0, |shard| shard.stats().damaged_reads_total);
+        self.nodes.iter_mut().for_each(Node::unflip);
         for node in self.members() {
+            let excused = if self.counts.damaged > 0 { misses(&self.nodes[node]) } else { 0 };
             for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
                 let me = self.nodes[node].config.voters.me;
                 self.insist(&Op::Lead(LeadOrder::Move(group, me)))?;
@@ -51,8 +54,8 @@ impl Cluster {
                 return Err(format!("node {node} does not come to lead s{stream}"));
             }
             (0..STREAMS).try_for_each(|stream| self.look_at(stream))?;
-            let asked_others = self.nodes[node].shard.as_ref().map_or(0, |shard| shard.stats().damaged_reads_total);
-            if self.counts.damaged == 0 && asked_others > 0 {
+            let asked_others = misses(&self.nodes[node]) - excused;
+            if asked_others > 0 {
                 return Err(format!("node {node} did not find {asked_others} times what it should have"));
             }
         }

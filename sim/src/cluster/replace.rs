@@ -33,6 +33,7 @@ impl Node {
         self.lost = Some((old, std::mem::replace(&mut self.holds, nothing)));
         self.applied = BTreeMap::new();
         self.is_damaged = false;
+        self.flipped.clear();
     }
 
     /// Who had no say records when it has one in all groups: from then on it is one of them.

@@ -9,7 +9,7 @@ use table::{Block, BlockAt, Row, Step, TableId, Union};
 use super::{RETRY_US, SWEEP_LOOKS, TABLE_BLOCK_BYTES, Tables, Whose};
 use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
-use crate::mutation::Mutation;
+use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::append::full_bytes;
 use crate::shard::cleaner::{Gathering, Live};
@@ -29,6 +29,8 @@ pub(super) struct Sweep {
     unknown: BTreeSet<SegmentNo>,
     /// What the cleaner wants.
     gathered: Gathering,
+    /// [`Swept::ceiling`] of streams whose entries have gone into tables that it does not see.
+    ceilings: BTreeMap<Whose, u64>,
     /// See [`Tables::died`].
     pub(super) dead_bytes: u64,
     /// See [`Tables::kept_bytes`].
@@ -43,9 +45,21 @@ struct Swept {
     /// Rows that end at or below are dead; all of them when the stream is gone.
     floor: Option<u64>,
     trim_point: u64,
+    /// Rows that begin here or above are not moved: a replica has forgotten their records, and gets them again in other pieces. Moved, one of them
+    /// would stand for a longer row with its key.
+    ceiling: u64,
     metered_bytes: u64,
     /// The last segment that something live of it is in.
     last: SegmentNo,
+}
+
+impl Sweep {
+    /// Entries of a stream leave memory, from this number on.
+    pub(super) fn misses(&mut self, whose: Whose, first_hot: u64) {
+        if self.gathered.has_victims() && self.of.is_none_or(|of| of.whose < whose) {
+            self.ceilings.entry(whose).or_insert(first_hot);
+        }
+    }
 }
 
 impl Shard {
@@ -88,6 +102,7 @@ impl Shard {
             without,
             unknown,
             gathered: self.cleaner.wanted().cloned().unwrap_or_default(),
+            ceilings: BTreeMap::new(),
             dead_bytes,
             kept_bytes: 0,
             is_waiting: false,
@@ -133,7 +148,13 @@ impl Shard {
             let stream = group.and_then(|at| self.state.groups[at].agreed.catalog.get(whose.1));
             let trim_point = stream.map_or(0, |stream| stream.trim_point);
             let floor = stream.map(|stream| self.trimmed.floor(whose, stream.trim_point));
-            sweep.of = Some(Swept { whose, floor, trim_point, metered_bytes: 0, last: SegmentNo(0) });
+            let first_hot = stream.map_or(0, |stream| stream.index.first_hot(stream.tail.seq_num));
+            let ceiling = if self.config.voters.is_sole() {
+                u64::MAX
+            } else {
+                sweep.ceilings.remove(&whose).unwrap_or(first_hot)
+            };
+            sweep.of = Some(Swept { whose, floor, trim_point, ceiling, metered_bytes: 0, last: SegmentNo(0) });
         }
         let Some(of) = &mut sweep.of else { return };
         let segment = SegmentNo(row.place.file.0);
@@ -142,7 +163,11 @@ impl Shard {
             let live = sweep.live.entry(segment).or_default();
             live.rows_count += 1;
             live.bytes += u64::from(row.frames_bytes);
-            sweep.gathered.pass(row);
+            if planted!(row.key.first_seq_num < of.ceiling, ForgottenRowMoved => true) {
+                sweep.gathered.pass(row);
+            } else {
+                live.is_held = true;
+            }
         }
         if is_live {
             of.last = of.last.max(segment);
