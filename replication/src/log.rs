@@ -6,7 +6,8 @@ use std::collections::{BTreeSet, VecDeque};
 use raft::prelude::{ConfState, Entry, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::message::{ENTRY_BYTES, head_of};
+use crate::entry::EntryHead;
+use crate::message::{ENTRY_BYTES, entry_of, head_of};
 
 /// The tail of a group's log behind what was applied.
 ///
@@ -17,7 +18,8 @@ pub(crate) struct LogView {
     members: ConfState,
     truncated_index: u64,
     truncated_term: u64,
-    entries: VecDeque<Entry>,
+    /// Not as the kernel has them, which takes four times the memory.
+    entries: VecDeque<EntryHead>,
     /// Replicas that lack entries which are not here any more. The kernel asks for what to send them instead.
     lacking: RefCell<BTreeSet<u64>>,
 }
@@ -68,7 +70,7 @@ impl LogView {
         assert!(first.index > self.truncated_index, "applied entries are never replaced");
         assert!(first.index <= self.end(), "the log has no hole");
         self.entries.truncate(position(first.index - self.truncated_index - 1));
-        self.entries.extend(entries.iter().cloned());
+        self.entries.extend(entries.iter().map(head_of));
     }
 
     /// Forgets entries up to `index`: they are applied, and whoever needs them reads the shard's log.
@@ -101,14 +103,14 @@ impl Storage for LogView {
         let range = position(low - self.truncated_index - 1)..position(high - self.truncated_index - 1);
         // What counts is what travels beside the entries.
         let mut left = max_size.into().unwrap_or(u64::MAX);
-        let fits = |(at, entry): &(usize, &Entry)| {
-            let bytes = u64::from(head_of(entry).descriptor.map_or(0, |descriptor| descriptor.frames_bytes))
+        let fits = |(at, entry): &(usize, &EntryHead)| {
+            let bytes = u64::from(entry.descriptor.map_or(0, |descriptor| descriptor.frames_bytes))
                 + ENTRY_BYTES as u64;
             let fits = *at == 0 || bytes <= left;
             left = left.saturating_sub(bytes);
             fits
         };
-        Ok(self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.entries.range(range).enumerate().take_while(fits).map(|(_, entry)| entry_of(entry)).collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
