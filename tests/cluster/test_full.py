@@ -1,0 +1,58 @@
+"""Logs of different sizes fill up. Appends are refused in time, a deletion still gets through, and all nodes come back without anybody's help."""
+
+import concurrent.futures
+import os
+import time
+
+import pytest
+
+import raw_http
+from millrace_cluster import Cluster
+from test_cluster import ARGUMENTS, Writer, all_is_well, wait_until
+
+BODY = "x" * 900_000
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
+    for node, size in zip(cluster.nodes, ["160MiB", "256MiB", "512MiB"]):
+        node.arguments = [*node.arguments[:-1], size]
+    with cluster:
+        yield cluster
+
+
+def fill(stream):
+    """Appends until that is refused for longer than it takes to find another leader. Returns the last refusal."""
+    taken = time.monotonic()
+    while True:
+        answer = stream.append(BODY)
+        if answer.status == 200:
+            taken = time.monotonic()
+        elif time.monotonic() - taken > 5:
+            return answer
+        else:
+            time.sleep(0.2)
+
+
+def test_full_logs_have_room_again_after_a_deletion(cluster):
+    small, middle, large = cluster.nodes
+    basin = raw_http.Account(large.target).create_basin(name="some-basin")
+    writer = Writer(basin)
+    for _ in range(100):
+        writer.append()
+    streams = [basin.create_stream(name=f"large-{number}") for number in range(4)]
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        refusals = list(pool.map(fill, streams))
+    assert {(refusal.status, refusal.code) for refusal in refusals} == {(502, "hot_server")}
+    assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, "two nodes went on without the smallest"
+    for stream in streams:
+        wait_until(lambda: stream.send("DELETE").status in (202, 404))
+    all_is_well(cluster)
+    large.kill()
+    cluster.wait([small, middle])
+    again = raw_http.Basin(small.target, "some-basin")
+    for number in range(4):
+        wait_until(lambda: again.stream(f"large-{number}").send("PUT", value={}).status in (200, 201))
+        wait_until(lambda: again.stream(f"large-{number}").append(BODY).status == 200)
+    writer.prove(small)
