@@ -104,8 +104,8 @@ impl Storage for LogView {
         // What counts is what travels beside the entries.
         let mut left = max_size.into().unwrap_or(u64::MAX);
         let fits = |(at, entry): &(usize, &EntryHead)| {
-            let bytes = u64::from(entry.descriptor.map_or(0, |descriptor| descriptor.frames_bytes))
-                + ENTRY_BYTES as u64;
+            let bytes =
+                u64::from(entry.descriptor.map_or(0, |descriptor| descriptor.frames_bytes)) + ENTRY_BYTES as u64;
             let fits = *at == 0 || bytes <= left;
             left = left.saturating_sub(bytes);
             fits

@@ -30,7 +30,7 @@ impl Lookup {
     }
 
     /// The same search from its beginning, for rows that overlap in any way: a row of up to `numbers_count` numbers is found though shorter ones
-    /// begin within it. It looks at all rows of as many numbers.
+    /// begin within it. It looks at all rows of as many numbers, until it has found one.
     #[must_use]
     pub fn looking_back(mut self, seek: Seek, numbers_count: u64) -> Self {
         self.cursors.iter_mut().for_each(TableCursor::restart);
@@ -91,6 +91,7 @@ impl Lookup {
             cursors.iter_mut().for_each(TableCursor::restart);
         }
         seek.from_seq_num = row.end_seq_num;
+        self.back = 0;
         Step::Found(row)
     }
 }

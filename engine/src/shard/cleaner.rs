@@ -228,7 +228,7 @@ impl Cleaner {
         self.todo = rows;
     }
 
-    /// A stream is gone, and may come back in other pieces.
+    /// Nothing more of this stream is moved of what was gathered.
     pub(crate) fn forget(&mut self, (group, stream): (GroupId, StreamId)) {
         self.todo.retain(|row| !row.key.is_of(group, stream));
     }
@@ -550,7 +550,7 @@ impl Shard {
         if self.is_draining {
             return None;
         }
-        if let Some(retry_at_us) = self.cleaner.retry_at_us {
+        if let Some(retry_at_us) = self.cleaner.retry_at_us.filter(|_| !self.cleaner.todo.is_empty()) {
             return Some(retry_at_us);
         }
         if !self.writer.may_seal() {

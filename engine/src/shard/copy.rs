@@ -335,7 +335,7 @@ impl Shard {
                 Found::Behind if self.peers.copies.is_stuck() => {
                     // Whoever was further is gone, and whoever leads may need this replica to get there.
                     self.do_copied(now, group, &ControlOp::PurgeStream { id: row.id }, effects);
-                    self.cleaner.forget((self.state.groups[group].id, row.id));
+                    self.forget_gathered((self.state.groups[group].id, row.id));
                     self.peers.copies.made.as_mut().expect("just seen").rows.push_front((age, row));
                 }
                 Found::Behind => {

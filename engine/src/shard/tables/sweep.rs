@@ -78,6 +78,14 @@ impl Shard {
             || now.mono_us >= ended_us + SWEEP_EVERY_US
     }
 
+    /// A stream is gone, and may come back in other pieces: none of its rows is moved that was gathered by now.
+    pub(crate) fn forget_gathered(&mut self, whose: Whose) {
+        self.cleaner.forget(whose);
+        if let Some(sweep) = &mut self.tables.sweep {
+            sweep.gathered = Gathering::default();
+        }
+    }
+
     /// Whether the log is short of room.
     pub(crate) fn is_tight(&self) -> bool {
         let segment_bytes = self.geometry.segment_bytes;
