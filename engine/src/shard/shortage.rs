@@ -34,6 +34,8 @@ pub(crate) enum Shortage {
 pub(crate) struct Shortages {
     /// By the position of a group and a replica of it that is short of anything: of what, and since when.
     told: BTreeMap<(usize, ReplicaId), (Shortage, u64)>,
+    /// Since when replicas of those groups are far behind.
+    lagging: BTreeMap<(usize, ReplicaId), u64>,
     /// What no quorum has room for, in some group that is led here.
     of_quorum: Shortage,
 }
@@ -116,10 +118,9 @@ impl Shard {
     /// Time has passed: who has been without any room for long is told to copy.
     pub(crate) fn mind_shortages(&mut self, now: Now) {
         self.weigh_shortages(now);
-        for ((group, from), (shortage, since_us)) in &mut self.peers.shortages.told {
+        for ((group, from), (shortage, since_us)) in &self.peers.shortages.told {
             let replica = &mut self.state.groups[*group].replica;
             if *shortage == Shortage::Frames && now.mono_us >= *since_us + COPIES_AFTER_US {
-                *since_us = now.mono_us;
                 planted!(replica.leave_behind(*from), FullReplicaLeftAlone => ());
             }
         }
@@ -131,6 +132,11 @@ impl Shard {
         peers.shortages.told.retain(|(group, from), (shortage, _)| {
             *shortage != Shortage::None && state.groups[*group].replica.is_leader() && config.voters.all.contains(from)
         });
+        let Shortages { told, lagging, .. } = &mut peers.shortages;
+        let replicas = told.keys().flat_map(|(group, _)| config.voters.voting().map(|id| (*group, id)));
+        let behind =
+            replicas.filter(|(group, id)| state.groups[*group].replica.lag(*id).is_some_and(|lag| lag > LAG_MAX));
+        *lagging = behind.map(|of| (of, lagging.get(&of).copied().unwrap_or(now.mono_us))).collect();
         let of_groups = self.peers.shortages.told.keys().map(|(group, _)| self.shortage_of_quorum(now, *group));
         let of_quorum = of_groups.max().unwrap_or_default();
         self.peers.shortages.of_quorum = planted!(of_quorum, QuorumFilled => Shortage::None);
@@ -138,11 +144,12 @@ impl Shard {
 
     /// The room of a replica that is away or far behind helps nobody. But that alone is no shortage: it counts as the worst that any has told.
     fn shortage_of_quorum(&self, now: Now, group: usize) -> Shortage {
-        let (voters, replica) = (&self.config.voters, &self.state.groups[group].replica);
+        let (voters, lagging) = (&self.config.voters, &self.peers.shortages.lagging);
         let is_there = |id: &ReplicaId| self.peers.handover.is_there(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
         let worst = voters.voting().filter(is_there).map(told).max().unwrap_or_default();
-        let keeps_up = |id| is_there(&id) && replica.lag(id).is_some_and(|lag| lag <= LAG_MAX);
+        let keeps_up =
+            |id| is_there(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + LAGS_US);
         let of = |id| if id == voters.me || keeps_up(id) { told(id) } else { worst };
         let mut all: Vec<_> = voters.voting().map(of).collect();
         all.sort_unstable();
@@ -156,3 +163,5 @@ const fn is_answer(message: &Message) -> bool {
 
 /// A log that has no room for less long may be about to have some again.
 const COPIES_AFTER_US: u64 = 2_000_000;
+/// To a new leader everybody is far behind until he has answered.
+const LAGS_US: u64 = 300_000;
