@@ -13,7 +13,7 @@ use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::follow::not_leading;
-use crate::shard::group::LogEntry;
+use crate::shard::group::{Group, LogEntry};
 use crate::shard::stage::Staged;
 
 /// What a shard knows of them.
@@ -145,6 +145,16 @@ impl Shard {
         for of in self.peers.fates.overwritten.extract_if(.., is_late) {
             effects.reply(of.to, unheard());
         }
+        self.state.groups.iter_mut().for_each(|group| give_up_undecided(now, group, effects));
+    }
+}
+
+/// Nobody waits for ever for an entry that no quorum takes, since most nodes are gone or have no room. It stays, and may be committed yet.
+fn give_up_undecided(now: Now, Group { log, lead, committed, .. }: &mut Group, effects: &mut Effects) {
+    for entry in log.undecided_mut(*committed).take_while(|entry| entry.submitted_us + UNDECIDED_US <= now.mono_us) {
+        let held = lead.as_mut().and_then(|lead| lead.held.remove(&entry.index));
+        let askers = entry.ops.iter_mut().filter_map(Staged::take_asker);
+        askers.chain(held.into_iter().flatten().map(|(to, _)| to)).for_each(|to| effects.reply(to, unheard()));
     }
 }
 
@@ -169,3 +179,5 @@ const DONE_MAX: usize = 32_768;
 pub(crate) const FATES_BYTES: usize = DONE_MAX * 160;
 /// So long a client is kept waiting. An election takes half a second.
 const OPEN_US: u64 = 3_000_000;
+/// And so long by the node that has made the entry: disks of the others may just be slow.
+const UNDECIDED_US: u64 = 10_000_000;

@@ -200,6 +200,22 @@ fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
 }
 
 #[test]
+fn nobody_waits_for_ever_for_a_quorum_that_is_gone() {
+    let mut pair = Pair::new();
+    let leader = &mut pair.0[0];
+    let waits = leader.send(Op::Append(append_op("s", batch(&[b"0"]))));
+    leader.settle();
+    leader.pass(5_000);
+    assert!(leader.replies.is_empty(), "the others may come back");
+    leader.pass(7_000);
+    let reply = leader.replies.remove(&waits);
+    assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::Unheard)))), "{reply:?}");
+    pair.pass(20);
+    assert_eq!(pair.read_to(1), b"0");
+    assert!(pair.0[0].replies.is_empty(), "nobody is answered twice");
+}
+
+#[test]
 fn an_object_that_is_in_no_list_goes_only_by_who_still_leads() {
     let mut pair = Pair::of(&ShardConfig { has_tier: true, ..config() });
     let stray = tiering::ChunkId { term: 1, number: 9 };

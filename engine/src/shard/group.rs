@@ -220,6 +220,11 @@ impl GroupLog {
         self.next.iter_mut().take_while(move |entry| entry.index <= commit)
     }
 
+    /// Those behind them.
+    pub(crate) fn undecided_mut(&mut self, commit: u64) -> impl Iterator<Item = &mut LogEntry> {
+        self.next.iter_mut().skip_while(move |entry| entry.index <= commit)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.next.is_empty()
     }

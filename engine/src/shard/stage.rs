@@ -30,10 +30,18 @@ pub(crate) enum Staged {
 
 impl Staged {
     /// Who waits for it.
-    pub(crate) fn asker(self) -> Option<ReplyTo> {
+    pub(crate) fn asker(mut self) -> Option<ReplyTo> {
+        self.take_asker()
+    }
+
+    /// The same; from now on nobody does.
+    pub(crate) fn take_asker(&mut self) -> Option<ReplyTo> {
         match self {
-            Self::Batch(_, Answer::Ack(to) | Answer::With(to, _), _) | Self::Control(_, Some((to, _))) => Some(to),
-            Self::Batch(_, Answer::Nobody, _) | Self::Control(_, None) => None,
+            Self::Batch(_, answer, _) => match std::mem::replace(answer, Answer::Nobody) {
+                Answer::Ack(to) | Answer::With(to, _) => Some(to),
+                Answer::Nobody => None,
+            },
+            Self::Control(_, answer) => answer.take().map(|(to, _)| to),
         }
     }
 }
