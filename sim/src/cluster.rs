@@ -533,14 +533,13 @@ impl Cluster {
 
     fn begin(&mut self, node: usize, work: Work) {
         let is_slow = self.nodes[node].slow_until_us > self.now_us;
+        let may_dawdle = self.has_faults && self.flood.is_some() && !is_slow;
         let base_us = match &work {
             Work::Write { .. } => self.rng.between(60, 260),
             Work::Prepare { .. } => self.rng.between(1_000, 30_000),
             Work::Read { .. } | Work::ReadTable { .. } => self.rng.between(50, 400),
             // So long that the one overtakes the other, and a crash finds it so.
-            Work::Checkpoint(_) | Work::Table(_) if self.has_faults && !is_slow && self.rng.one_in(20) => {
-                self.rng.below(1_000_000)
-            }
+            Work::Checkpoint(_) | Work::Table(_) if may_dawdle && self.rng.one_in(20) => self.rng.below(1_000_000),
             Work::Checkpoint(_) | Work::Table(_) => self.rng.between(50, 3_000),
             // Much happens meanwhile, now and then.
             Work::Tier(TierJob::List(_)) => self.rng.between(1_000, 5_000_000),
