@@ -58,10 +58,6 @@ macro_rules! mutations {
                         | Self::FateToldEarly
                         | Self::OtherTermTaken
                         | Self::LogFollowedToItsEnd
-                        | Self::FullReplicaLeftAlone
-                        | Self::QuorumFilled
-                        | Self::ForgottenRowMoved
-                        | Self::CopyPromisedEarly
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                 )
@@ -223,10 +219,6 @@ mutations! {
     FateToldEarly, "fate-told-early", "shard/fate.rs", "An append on its way to a leader that is gone is given up before another one has decided";
     OtherTermTaken, "other-term-taken", "shard/follow.rs", "A leader takes what was sent to the leader of another term";
     LogFollowedToItsEnd, "log-followed-to-its-end", "shard/shortage.rs", "A replica takes frames until it cannot write anything";
-    FullReplicaLeftAlone, "full-replica-left-alone", "shard/shortage.rs", "A replica without room never hears of the trim that would make some";
-    QuorumFilled, "quorum-filled", "shard/shortage.rs", "A leader takes appends that no quorum has room for";
-    CopyPromisedEarly, "copy-promised-early", "shard/stage.rs", "The log says how far a copy has come that a crash would still forget";
-    ForgottenRowMoved, "forgotten-row-moved", "shard/tables/sweep.rs", "A row of records that a replica gets anew takes the place of a longer one";
     ReadBeforeQuorum, "read-before-quorum", "shard/read.rs", "A read goes on into records that no quorum has yet";
     CipherIgnored, "cipher-ignored", "shard/append.rs", "A batch is taken however it is sealed";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses the ciphers of streams";

@@ -18,11 +18,21 @@ impl Pair {
     }
 
     fn of(config: &ShardConfig) -> Self {
-        let rig = |me| {
-            let voters = Voters::of(ReplicaId(me), (1..=3).map(ReplicaId).collect());
+        Self::of_each([config, config], &[])
+    }
+
+    /// The leader's log is twice as large.
+    fn unequal(learners: &[u64]) -> Self {
+        Self::of_each([&ShardConfig { segments_max: 16, ..config() }, &config()], learners)
+    }
+
+    fn of_each([first, second]: [&ShardConfig; 2], learners: &[u64]) -> Self {
+        let rig = |me, config: &ShardConfig| {
+            let learners = learners.iter().copied().map(ReplicaId).collect();
+            let voters = Voters { learners, ..Voters::of(ReplicaId(me), (1..=3).map(ReplicaId).collect()) };
             Rig::recover_with(ShardConfig { voters, ..config.clone() }, Disk::default()).expect("an empty log").0
         };
-        let mut pair = Self([rig(1), rig(2)]);
+        let mut pair = Self([rig(1, first), rig(2, second)]);
         while !pair.0.iter().any(|rig| rig.shard.replicas().all(|replica| replica.serves)) {
             pair.0[0].pass(25);
             pair.talk();
@@ -87,6 +97,18 @@ impl Pair {
             found.extend(runs.flat_map(|run| StoredRecords::new(run)).map(|record| record.expect("whole").body[0]));
         }
         found
+    }
+
+    /// Appends until that is not acknowledged; returns what is said instead.
+    fn fill(&mut self) -> Option<Reply> {
+        let body = vec![7; 900_000];
+        let mut replies = std::iter::repeat_with(|| self.ask(Op::Append(append_op("s", batch(&[&body])))));
+        replies.find(|reply| !matches!(reply, Some(Reply::Appended(_))))?
+    }
+
+    fn has_caught_up(&self) -> bool {
+        let [leader, follower] = self.0.each_ref().map(|rig| rig.shard.replicas().map(|of| of.applied_index));
+        leader.eq(follower)
     }
 
     fn pass(&mut self, times: u32) {
@@ -197,6 +219,49 @@ fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
     leader.pass(3_000);
     let reply = leader.replies.remove(&waits);
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))), "{reply:?}");
+}
+
+#[test]
+fn a_leader_with_room_refuses_what_no_quorum_has_room_for_and_takes_the_trim() {
+    let mut pair = Pair::unequal(&[]);
+    let reply = pair.fill();
+    assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::LogFull)))), "{reply:?}");
+    assert!(!pair.0[0].shard.is_full());
+    let trim = append_op("s", command("trim", &10u64.to_be_bytes()));
+    assert!(matches!(pair.ask(Op::Append(trim)), Some(Reply::Appended(_))));
+}
+
+#[test]
+fn a_replica_without_room_hears_of_the_deletion_that_makes_some() {
+    let mut pair = Pair::unequal(&[2, 3]);
+    pair.fill();
+    pair.pass(50);
+    assert!(!pair.has_caught_up());
+    pair.ask(Op::DeleteStream { target: target("s") });
+    pair.pass(100);
+    assert!(pair.has_caught_up() && !pair.0[1].shard.is_full(), "{}", pair.0[1].shard.doing());
+}
+
+/// A start would take whatever the log has below it for committed, also what a deposed leader wrote.
+#[test]
+fn the_log_promises_nothing_of_a_copy_that_is_not_in_force() {
+    let mut pair = Pair::unequal(&[2, 3]);
+    pair.pass(5);
+    let at = pair.0[0].shard.state.group(target("s").group).expect("one shard has all");
+    let before = pair.0[1].shard.state.groups[at].applied_index;
+    pair.0[0].append("s", &[b"unheard of"]);
+    pair.0[0].to_peers.clear();
+    let group = &mut pair.0[0].shard.state.groups[at];
+    group.replica.has_lost(group.applied_index, ReplicaId(2));
+    pair.0[1].no_checkpoints = true;
+    pair.pass(20);
+    let Pair([_, mut copier]) = pair;
+    assert!(copier.shard.peers.copies.is_complete(at));
+    // As before each list of tables.
+    (copier.shard.stage.tells_applied, copier.shard.stage.must_seal) = (true, true);
+    copier.settle();
+    let (again, _) = Shard::recover(copier.shard.config.clone(), &copier.disk).expect("intact");
+    assert!(again.state.groups[at].written.commit <= before);
 }
 
 #[test]

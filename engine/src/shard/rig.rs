@@ -111,6 +111,8 @@ pub(crate) struct Rig {
     pub(crate) writes: Vec<Write>,
     pub(crate) replies: BTreeMap<u64, Reply>,
     pub(crate) no_space: bool,
+    /// A checkpoint that is begun never gets further.
+    pub(crate) no_checkpoints: bool,
     /// Tables cannot be opened.
     pub(crate) no_descriptors: bool,
     /// A segment that the device cannot read any more.
@@ -226,6 +228,7 @@ impl Rig {
             writes: vec![],
             replies: BTreeMap::new(),
             no_space: false,
+            no_checkpoints: false,
             no_descriptors: false,
             lost: None,
             no_list_syncs: false,
@@ -315,6 +318,7 @@ impl Rig {
                     self.disk.segments.insert(segment, file);
                     self.step(Event::SegmentReady { segment });
                 }
+                Effect::Checkpoint(_) if self.no_checkpoints => {}
                 Effect::Checkpoint(part) => {
                     match part {
                         CheckpointPart::Begin => self.making = Some(vec![]),

@@ -119,9 +119,8 @@ impl Shard {
     pub(crate) fn mind_shortages(&mut self, now: Now) {
         self.weigh_shortages(now);
         for ((group, from), (shortage, since_us)) in &self.peers.shortages.told {
-            let replica = &mut self.state.groups[*group].replica;
             if *shortage == Shortage::Frames && now.mono_us >= *since_us + COPIES_AFTER_US {
-                planted!(replica.leave_behind(*from), FullReplicaLeftAlone => ());
+                self.state.groups[*group].replica.leave_behind(*from);
             }
         }
     }
@@ -138,8 +137,7 @@ impl Shard {
             replicas.filter(|(group, id)| state.groups[*group].replica.lag(*id).is_some_and(|lag| lag > LAG_MAX));
         *lagging = behind.map(|of| (of, lagging.get(&of).copied().unwrap_or(now.mono_us))).collect();
         let of_groups = self.peers.shortages.told.keys().map(|(group, _)| self.shortage_of_quorum(now, *group));
-        let of_quorum = of_groups.max().unwrap_or_default();
-        self.peers.shortages.of_quorum = planted!(of_quorum, QuorumFilled => Shortage::None);
+        self.peers.shortages.of_quorum = of_groups.max().unwrap_or_default();
     }
 
     /// The room of a replica that is away or far behind helps nobody. But that alone is no shortage: it counts as the worst that any has told.

@@ -276,8 +276,7 @@ impl Shard {
                 .map(|persist| persist.hard_state)
                 .filter(|promises| planted!(group.must_write(*promises), HardStateNotWritten => false));
             // Until a copy is in force a start goes by the entries from before it, and would take dead ones for committed.
-            let is_of_log = || planted!(!self.peers.copies.is_complete(at), CopyPromisedEarly => true);
-            let applied = || group.applied_promises().filter(|_| tells_applied && is_of_log());
+            let applied = || group.applied_promises().filter(|_| tells_applied && !self.peers.copies.is_complete(at));
             if let Some(promises) = promises.or_else(applied) {
                 open.put_bytes(FrameHeader::new(FrameKind::HardState, group.id), &encode_hard_state(promises));
                 group.written = promises;

@@ -9,7 +9,7 @@ use table::{Block, BlockAt, Row, Step, TableId, Union};
 use super::{RETRY_US, SWEEP_LOOKS, TABLE_BLOCK_BYTES, Tables, Whose};
 use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
-use crate::mutation::{Mutation, planted};
+use crate::mutation::Mutation;
 use crate::shard::Shard;
 use crate::shard::append::full_bytes;
 use crate::shard::cleaner::{Gathering, Live};
@@ -171,7 +171,7 @@ impl Shard {
             let live = sweep.live.entry(segment).or_default();
             live.rows_count += 1;
             live.bytes += u64::from(row.frames_bytes);
-            if planted!(row.key.first_seq_num < of.ceiling, ForgottenRowMoved => true) {
+            if row.key.first_seq_num < of.ceiling {
                 sweep.gathered.pass(row);
             } else {
                 live.is_held = true;
