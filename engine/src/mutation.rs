@@ -105,7 +105,7 @@ mutations! {
     TailUncommitted, "tail-uncommitted", "shard/read.rs", "A check of the tail tells the tail that is not durable yet";
     TrimTakesFromReaders, "trim-takes-from-readers", "shard/durable.rs", "A trim takes records from readers that had not got them yet";
     ReadCrcSkipped, "read-crc-skipped", "read/walk.rs", "Records from the device are served without a look at their CRC";
-    FrameHeaderCrcSkipped, "frame-header-crc-skipped", "log/frame.rs", "A frame's header is believed without a look at its CRC";
+    FrameHeaderCrcSkipped, "frame-header-crc-skipped", "format/frame.rs", "A frame's header is believed without a look at its CRC";
     ReadHoleServed, "read-hole-served", "read/collect.rs", "A read skips records that the piece of the log lacks (found by seed 1)";
     TrimmedServed, "trimmed-served", "shard/read.rs", "A read serves trimmed records that still lie in the log";
     UntilIgnored, "until-ignored", "read/collect.rs", "A read passes its `until` when whole frames fit";
@@ -125,8 +125,8 @@ mutations! {
     SessionEndOvertakes, "session-end-overtakes", "shard.rs", "The end of a session overtakes its appends that wait for room";
     UnseenDeletionShown, "unseen-deletion-shown", "stream/ahead.rs", "A stream that is deleted while it is created becomes visible (found by seed 45)";
     DeletedSeenAgain, "deleted-seen-again", "stream/ahead.rs", "The drop of a basin shows a deleted stream again (found by seed 45)";
-    CreateInDroppingBasin, "create-in-dropping-basin", "shard/append.rs", "A stream is created in a basin whose drop is on its way";
-    DropLeavesAStream, "drop-leaves-a-stream", "shard/state.rs", "The drop of a basin leaves one of its streams";
+    CreateInDroppingBasin, "create-in-dropping-basin", "shard/state.rs", "A stream is created in a basin whose drop is on its way";
+    DropLeavesAStream, "drop-leaves-a-stream", "stream/catalog.rs", "The drop of a basin leaves one of its streams";
     DropInOneStep, "drop-in-one-step", "shard/control.rs", "The streams of a dropped basin are taken out in one step, however many they are";
     EmptyAgeFromCreation, "empty-age-from-creation", "stream/state.rs", "Delete-on-empty counts from the creation of a stream, not from its last write";
     EmptyThoughInFlight, "empty-though-in-flight", "stream/ahead.rs", "Delete-on-empty overlooks an append that is on its way";
@@ -158,30 +158,30 @@ mutations! {
     ReadersUnbounded, "readers-unbounded", "shard/read/waiting.rs", "More readers wait than may";
     ReplayedNotSynced, "replayed-not-synced", "shard/recover.rs", "What was replayed is served as durable before it is synced";
     HardStateNotWritten, "hard-state-not-written", "shard/stage.rs", "A group's new term is not written to the log";
-    HardStateForgotten, "hard-state-forgotten", "shard/recover.rs", "Recovery starts again at term 0";
+    HardStateForgotten, "hard-state-forgotten", "shard/replay.rs", "Recovery starts again at term 0";
     HardStateNotInCheckpoint, "hard-state-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint forgets the terms of its groups";
     ReplayTooLate, "replay-too-late", "log/writer.rs", "A checkpoint begins its replay behind the extents in flight";
-    TrimNotInCheckpoint, "trim-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses trims";
-    FenceNotInCheckpoint, "fence-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses fences";
-    AgeNotInCheckpoint, "age-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses when a stream was last written";
-    StorageNotInCheckpoint, "storage-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses how much is stored";
-    DeletionNotInCheckpoint, "deletion-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses deletions";
+    TrimNotInCheckpoint, "trim-not-in-checkpoint", "stream/row.rs", "A checkpoint loses trims";
+    FenceNotInCheckpoint, "fence-not-in-checkpoint", "stream/row.rs", "A checkpoint loses fences";
+    AgeNotInCheckpoint, "age-not-in-checkpoint", "stream/row.rs", "A checkpoint loses when a stream was last written";
+    StorageNotInCheckpoint, "storage-not-in-checkpoint", "stream/row.rs", "A checkpoint loses how much is stored";
+    DeletionNotInCheckpoint, "deletion-not-in-checkpoint", "stream/row.rs", "A checkpoint loses deletions";
     GenerationNotInCheckpoint, "generation-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses which incarnations were given";
     RowLostBetweenPieces, "row-lost-between-pieces", "shard/checkpoint.rs", "A checkpoint skips a row between two pieces";
     StopWithoutCheckpoint, "stop-without-checkpoint", "shard/checkpoint.rs", "A clean stop leaves no checkpoint";
     CheckpointGenerationsMixed, "checkpoint-generations-mixed", "shard/recover.rs", "Of two copies of different checkpoints the head of one is taken with the rows of the other";
     CheckpointInOnePiece, "checkpoint-in-one-piece", "shard/checkpoint.rs", "The rows of a group go into a checkpoint in one step, however many they are";
     CheckpointDurableAhead, "checkpoint-durable-ahead", "shard/checkpoint.rs", "A checkpoint says that what is in flight is durable";
-    PayloadCrcSkipped, "payload-crc-skipped", "log/extent.rs", "Recovery takes frames without a look at the CRC of their payload";
+    PayloadCrcSkipped, "payload-crc-skipped", "format/extent.rs", "Recovery takes frames without a look at the CRC of their payload";
     ChainNotChecked, "chain-not-checked", "log/recovery.rs", "Recovery takes an extent that does not follow the one before";
     EpochStays, "epoch-stays", "log/recovery.rs", "The epoch does not grow with a restart: stale extents are as good as new ones";
     CorruptionCut, "corruption-cut", "log/recovery.rs", "Recovery cuts the log at damage instead of refusing";
     CheckpointDurableIgnored, "checkpoint-durable-ignored", "log/recovery.rs", "Recovery does not believe the checkpoint's word on what was durable";
     LookAheadShort, "look-ahead-short", "log/recovery.rs", "Recovery looks for a sign of damage only right behind the end";
-    ForeignGroupsTaken, "foreign-groups-taken", "shard/recover.rs", "A log of another number of shards is taken up (found by seed 1)";
+    ForeignGroupsTaken, "foreign-groups-taken", "shard/replay.rs", "A log of another number of shards is taken up (found by seed 1)";
     DropBeforeDurable, "drop-before-durable", "shard/control.rs", "The streams of a basin go before its deletion is durable (found by reading)";
-    OldOperationsReplayed, "old-operations-replayed", "shard/recover.rs", "An operation is applied to a row that has it already";
-    GoneStreamRefused, "gone-stream-refused", "shard/recover.rs", "An operation on a stream that was gone before its row was written stops recovery";
+    OldOperationsReplayed, "old-operations-replayed", "shard/replay.rs", "An operation is applied to a row that has it already";
+    GoneStreamRefused, "gone-stream-refused", "shard/replay.rs", "An operation on a stream that was gone before its row was written stops recovery";
     OpenedEarly, "opened-early", "shard/append.rs", "A stream is told to a session before its creation is durable";
     LeaseToldEarly, "lease-told-early", "shard/lease.rs", "A lease is given or renewed before that is durable";
     LeaseHeldEarly, "lease-held-early", "shard/lease.rs", "A lease is refused for another that is not durable";
@@ -195,7 +195,7 @@ mutations! {
     LeaseRenewalUnwritten, "lease-renewal-unwritten", "shard/lease.rs", "A renewal with another duration is written with the one before";
     LeaseOutlivesFenceOnDisk, "lease-outlives-fence-on-disk", "stream/state.rs", "A foreign fence ends a lease until the next restart";
     LeaseEndedBySameFence, "lease-ended-by-same-fence", "stream/ahead.rs", "Setting the same token again ends a lease";
-    LeaseNotInCheckpoint, "lease-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses leases";
+    LeaseNotInCheckpoint, "lease-not-in-checkpoint", "stream/row.rs", "A checkpoint loses leases";
     LeaseGenerationReused, "lease-generation-reused", "shard/lease.rs", "A lease is given under the number of the one before";
     TokenToldEarly, "token-told-early", "shard/tokens.rs", "An access token is issued or revoked, for its client, before that is durable";
     TokenShownEarly, "token-shown-early", "shard/tokens.rs", "Fronts see an access token before it is durable";
@@ -203,7 +203,7 @@ mutations! {
     TokenReplaced, "token-replaced", "shard/tokens.rs", "Issuing a token under an id that is taken replaces it";
     TokenOutlivesExpiry, "token-outlives-expiry", "shard/tokens.rs", "An access token that has expired keeps its id";
     TokenNotInCheckpoint, "token-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses access tokens";
-    SuffixCommittedByRecovery, "suffix-committed-by-recovery", "shard/recover.rs", "Recovery applies entries that nobody has said to be committed";
+    SuffixCommittedByRecovery, "suffix-committed-by-recovery", "shard/replay.rs", "Recovery applies entries that nobody has said to be committed";
     DeadFrameServed, "dead-frame-served", "shard/state.rs", "An index entry reaches over frames whose entry another leader's took the place of";
     FollowerToldEarly, "follower-told-early", "shard/follow.rs", "A follower says that it has entries before they are durable";
     PromiseUnwritten, "promise-unwritten", "shard/follow.rs", "A replica votes and does not write that down";
@@ -221,7 +221,7 @@ mutations! {
     LogFollowedToItsEnd, "log-followed-to-its-end", "shard/shortage.rs", "A replica takes frames until it cannot write anything";
     ReadBeforeQuorum, "read-before-quorum", "shard/read.rs", "A read goes on into records that no quorum has yet";
     CipherIgnored, "cipher-ignored", "shard/append.rs", "A batch is taken however it is sealed";
-    CipherNotInCheckpoint, "cipher-not-in-checkpoint", "shard/checkpoint.rs", "A checkpoint loses the ciphers of streams";
+    CipherNotInCheckpoint, "cipher-not-in-checkpoint", "stream/row.rs", "A checkpoint loses the ciphers of streams";
 }
 
 #[cfg(feature = "mutations")]

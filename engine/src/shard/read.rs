@@ -484,8 +484,9 @@ impl Shard {
                 Some(_) | None => tables.cache.get(at),
             };
             let keep = |row: &Row| space.knows(SegmentNo(row.place.file.0));
+            let may_look_back = entries.is_empty() && !lookup.looks_back();
             match lookup.step(blocks, keep, &mut looks_left) {
-                step if entries.is_empty() && !lookup.looks_back() && may_hide_row(&step, &seek) => {
+                step if may_look_back && may_hide_row(&step, &seek) => {
                     lookup = lookup.looking_back(seek, ROW_NUMBERS_MAX);
                 }
                 // It overlaps the one before, and is the first of the next search.
