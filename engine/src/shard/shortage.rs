@@ -145,9 +145,11 @@ impl Shard {
         let (voters, lagging) = (&self.config.voters, &self.peers.shortages.lagging);
         let is_there = |id: &ReplicaId| self.peers.handover.is_there(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
-        let worst = voters.voting().filter(is_there).map(told).max().unwrap_or_default();
+        let worst = voters.voting().map(told).max().unwrap_or_default();
+        // What is taken meanwhile adds up, leader after leader: not once the room for the trim is being used.
+        let lags_us = if worst == Shortage::Changes { 0 } else { LAGS_US };
         let keeps_up =
-            |id| is_there(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + LAGS_US);
+            |id| is_there(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + lags_us);
         let of = |id| if id == voters.me || keeps_up(id) { told(id) } else { worst };
         let mut all: Vec<_> = voters.voting().map(of).collect();
         all.sort_unstable();
