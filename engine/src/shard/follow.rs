@@ -137,7 +137,7 @@ impl Shard {
             }
             // What it says goes on behind a log that is not here.
             (PeerMessage::Consensus(Message { kind: MessageKind::Append | MessageKind::Behind, .. }), Some(at))
-                if self.peers.copies.is_of(at) || self.state.groups[at].is_partial =>
+                if self.waits_for_copy(at) =>
             {
                 return;
             }
@@ -172,6 +172,11 @@ impl Shard {
             // Somebody may have all entries just now.
             self.hand_over(at, effects);
         }
+    }
+
+    /// Whether a group is being copied, or is here in part until its turn comes.
+    fn waits_for_copy(&self, at: usize) -> bool {
+        self.peers.copies.is_of(at) || self.state.groups[at].is_partial
     }
 
     /// Time has passed for those groups that count it.
@@ -267,7 +272,7 @@ impl Shard {
 
     fn put_followed(&mut self, now: Now, next: &mut Followed, effects: &mut Effects) -> bool {
         let at = next.group;
-        if self.peers.copies.is_of(at) || self.state.groups[at].is_partial {
+        if self.waits_for_copy(at) {
             // Entries that were to take the place of dead ones may have been given up unwritten.
             next.promises.commit = self.state.groups[at].written.commit;
         }

@@ -2,8 +2,8 @@
 //! tier, is an entry behind all those that have taken it. So:
 //!
 //! - a replica says with each answer to its leader what it has no room for;
-//! - a leader refuses what no quorum has room for, so a quorum always has room for the trim;
-//! - a replica takes no frames into the last of its log, so it can always vote;
+//! - a leader refuses what no quorum has room for, so that there is room for the trim (the ADR says when there is not);
+//! - a replica takes no frames into the last of its log, so that it can vote;
 //! - one that stays behind for that is told to copy the group, which tells it what is gone without any log.
 
 use std::collections::BTreeMap;
