@@ -27,6 +27,7 @@ pub mod fuzzing;
 mod group;
 mod handover;
 mod inspect;
+mod kept;
 mod lease;
 mod own_disk;
 mod read;

@@ -686,7 +686,7 @@ const TICK_US: u64 = 25_000;
 const ELECTION_TICKS: usize = 12;
 /// How often a leader says that it is there, to each of its replicas.
 const BEAT_TICKS: usize = 4;
-/// See [`Voters::entries_kept`]: some 100 bytes each. With those on their way they stay below a power of two, at which their ring would double.
+/// See [`Voters::entries_kept`]: 80 bytes each. With those on their way they stay below a power of two, at which their ring would double.
 const ENTRIES_KEPT: usize = 16_000;
 /// Elections that nobody here has heard of: more than a cluster holds in a lifetime, and far from the end of the numbers.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;

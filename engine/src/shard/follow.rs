@@ -30,6 +30,7 @@ use crate::shard::durable::Woken;
 use crate::shard::fate::Fates;
 use crate::shard::group::{Group, LogEntry, Spans, UNPLACED};
 use crate::shard::handover::Handover;
+use crate::shard::kept::sift;
 use crate::shard::own_disk::OwnDisk;
 use crate::shard::read::Waiting;
 use crate::shard::replay::op_of;
@@ -471,33 +472,43 @@ impl Shard {
                 None if count == 0 => 0,
                 None => return (frames, count, Stopped::Full),
             };
-            let Some((lsn, spans)) = self.state.groups[group].log.place(head) else {
-                return (frames, count, Stopped::Gone);
-            };
-            if let Some(found) = self.cache.at(lsn, 0) {
-                frames.extend(spans.iter().map(|span| found.extent.slice(span)));
-                continue;
-            }
-            let place = |span: Range<usize>| (lsn.plus(span.start as u64), lsn.plus(span.end as u64));
-            let before = frames.len();
-            if !spans.iter().all(|span| self.peers.behind.take(to, place(span), &mut frames)) {
-                frames.truncate(before);
-                let end = lsn.plus(spans.iter().last().map_or(0, |span| round_up(span.end) as u64));
-                let is_there = self.space.has(self.geometry.segment(lsn)) && end <= self.applied_end;
-                return (frames, count, if is_there { Stopped::Cold(lsn, end) } else { Stopped::Gone });
-            }
-            // What is damaged here would be refused there for ever: it has to be copied.
-            let is_whole = match &frames[before..] {
-                [one] => prove_from(one, 0).is_ok(),
-                // A frame may lie in two pieces.
-                several => prove_from(&several.concat(), 0).is_ok(),
-            };
-            if !is_whole {
-                frames.truncate(before);
-                return (frames, count, Stopped::Gone);
+            match self.frames_of_entry(to, group, head, descriptor) {
+                Ok(own) => frames.extend(own),
+                Err(stopped) => return (frames, count, stopped),
             }
         }
         (frames, entries.len(), Stopped::Full)
+    }
+
+    /// From the cache, or from the log that was read for that replica.
+    fn frames_of_entry(
+        &self,
+        to: ReplicaId,
+        group: usize,
+        head: &EntryHead,
+        descriptor: Descriptor,
+    ) -> Result<Vec<Bytes>, Stopped> {
+        let group = &self.state.groups[group];
+        let (lsn, spans) = group.log.place(head).ok_or(Stopped::Gone)?;
+        let own = |pieces| sift(pieces, group.id, descriptor).ok_or(Stopped::Gone);
+        if let Some(found) = self.cache.at(lsn, 0) {
+            return own(spans.iter().map(|span| found.extent.slice(span)).collect());
+        }
+        let place = |span: Range<usize>| (lsn.plus(span.start as u64), lsn.plus(span.end as u64));
+        let mut pieces = Vec::new();
+        if !spans.iter().all(|span| self.peers.behind.take(to, place(span), &mut pieces)) {
+            let end = lsn.plus(spans.iter().last().map_or(0, |span| round_up(span.end) as u64));
+            let is_there = self.space.has(self.geometry.segment(lsn)) && end <= self.applied_end;
+            return Err(if is_there { Stopped::Cold(lsn, end) } else { Stopped::Gone });
+        }
+        let frames = own(pieces)?;
+        // What is damaged here would be refused there for ever: it has to be copied.
+        let is_whole = match &frames[..] {
+            [one] => prove_from(one, 0).is_ok(),
+            // A frame may lie in two pieces.
+            several => prove_from(&several.concat(), 0).is_ok(),
+        };
+        if is_whole { Ok(frames) } else { Err(Stopped::Gone) }
     }
 
     /// Has this part of the log read for another replica.

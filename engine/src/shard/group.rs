@@ -2,11 +2,13 @@
 //! orders them; what is not applied yet; and, while this replica leads, what it has promised itself (`lead`). Dropping that
 //! is the rollback: there is no other.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use model::{BasinId, BasinName, GroupId, StreamId, StreamName};
 use replication::{Descriptor, EntryHead, HardState, Replica, ReplicaId};
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 use table::Key;
 use tiering::ChunkId;
 
@@ -19,6 +21,7 @@ use crate::metadata::{Basin, Metadata};
 use crate::mutation::{Mutation, planted};
 use crate::shard::askers::Askers;
 use crate::shard::follow::not_leading;
+use crate::shard::kept::{Kept, Written};
 use crate::shard::stage::Staged;
 use crate::shard::tier::Tiered;
 use crate::shard::tier::through::Seen;
@@ -152,33 +155,29 @@ impl Ticket {
 /// Invariant: they are dense, and the first that is not applied is the one behind the last that was.
 #[derive(Debug, Default)]
 pub(crate) struct GroupLog {
-    kept: VecDeque<Written>,
+    kept: Kept,
     next: VecDeque<LogEntry>,
 }
 
-/// Where an entry lies that is applied.
-#[derive(Debug, Clone)]
-struct Written {
-    head: EntryHead,
-    lsn: Lsn,
-    spans: Spans,
-    submitted_us: u64,
-}
-
-/// The frames that an entry covers: pieces of its extent, each with its offset and length, in order.
+/// The frames that an entry covers: pieces of its extent, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Spans(SmallVec<[(u32, u32); 1]>);
+pub(crate) struct Spans(SmallVec<[Range<u32>; 2]>);
 
 impl Spans {
     pub(crate) fn add(&mut self, offset: u32, bytes: u32) {
         match self.0.last_mut() {
-            Some((at, len)) if *at + *len == offset => *len += bytes,
-            Some(_) | None => self.0.push((offset, bytes)),
+            Some(last) if last.end == offset => last.end += bytes,
+            Some(_) | None => self.0.push(offset..offset + bytes),
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = std::ops::Range<usize>> + '_ {
-        self.0.iter().map(|(at, len)| *at as usize..(*at + *len) as usize)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Range<usize>> + '_ {
+        self.0.iter().map(|span| span.start as usize..span.end as usize)
+    }
+
+    /// From the first to the last, with all between.
+    fn hull(&self) -> Range<u32> {
+        self.0.first().zip(self.0.last()).map_or(0..0, |(first, last)| first.start..last.end)
     }
 }
 
@@ -261,51 +260,37 @@ impl GroupLog {
 
     /// Keeps in mind where an entry lies that is applied now, for replicas that are behind.
     pub(crate) fn keep(&mut self, entry: &LogEntry, entries_max: usize) {
-        match self.kept.back().map(|last| last.head.index) {
-            Some(last) if last >= entry.index => self.kept.retain(|kept| kept.head.index < entry.index),
-            // What lies between was copied, not applied.
-            Some(last) if last + 1 < entry.index => self.kept.clear(),
-            Some(_) | None => {}
-        }
-        if self.kept.len() >= entries_max.max(1) {
-            self.kept.pop_front();
-        }
-        self.kept.push_back(Written {
-            head: entry.head(),
-            lsn: entry.lsn,
-            spans: entry.spans.clone(),
-            submitted_us: entry.submitted_us,
-        });
+        let LogEntry { index, term, descriptor, lsn, submitted_us, .. } = *entry;
+        self.kept.push(index, Written { term, descriptor, lsn, within: entry.spans.hull(), submitted_us }, entries_max);
     }
 
     /// Keeps only what ends with the last entry that was applied, by index and term. What lies between was copied, not applied; and the log may have
     /// another entry with that index, which a copy has taken the place of.
     pub(crate) fn keep_up_to(&mut self, applied: (u64, u64)) {
-        if self.kept.back().is_some_and(|last| (last.head.index, last.head.term) != applied) {
-            self.kept.clear();
+        if self.kept.heads().next_back().is_some_and(|last| (last.index, last.term) != applied) {
+            self.kept = Kept::default();
         }
     }
 
     /// What is kept of entries that are applied, in order.
     pub(crate) fn kept(&self) -> impl Iterator<Item = EntryHead> + '_ {
-        self.kept.iter().map(|written| written.head)
+        self.kept.heads()
     }
 
-    /// The extent of this entry, and where in it its frames are; `None` when it is not known any more, or not written yet.
-    pub(crate) fn place(&self, head: &EntryHead) -> Option<(Lsn, &Spans)> {
+    /// The extent of this entry, and where in it its frames are, perhaps among others; `None` when it is not known any more, or not written yet.
+    pub(crate) fn place(&self, head: &EntryHead) -> Option<(Lsn, Cow<'_, Spans>)> {
         let behind = |first: u64| usize::try_from(head.index.checked_sub(first)?).ok();
         let next = || self.next.get(behind(self.next.front()?.index)?).filter(|entry| entry.head() == *head);
-        let kept = || self.kept.get(behind(self.kept.front()?.head.index)?).filter(|kept| kept.head == *head);
-        let (lsn, spans) =
-            next().map(|entry| (entry.lsn, &entry.spans)).or_else(|| kept().map(|kept| (kept.lsn, &kept.spans)))?;
+        let kept = || self.kept.get(head).map(|kept| (kept.lsn, Cow::Owned(Spans(smallvec![kept.within.clone()]))));
+        let (lsn, spans) = next().map(|entry| (entry.lsn, Cow::Borrowed(&entry.spans))).or_else(kept)?;
         (lsn != UNPLACED).then_some((lsn, spans))
     }
 
     /// When the entry with this index was handed to the device, or the first behind it that is known here.
     pub(crate) fn submitted_us(&self, index: u64) -> Option<u64> {
         let behind = |first: u64| usize::try_from(index.saturating_sub(first)).ok();
-        let kept = || Some(self.kept.get(behind(self.kept.front()?.head.index)?)?.submitted_us);
-        kept().or_else(|| Some(self.next.get(behind(self.next.front()?.index)?)?.submitted_us))
+        let kept = self.kept.first_from(index).map(|kept| kept.submitted_us);
+        kept.or_else(|| Some(self.next.get(behind(self.next.front()?.index)?)?.submitted_us))
     }
 
     /// The oldest extent with an entry that is not applied.

@@ -1,0 +1,142 @@
+//! Where entries lie that are applied here, and that other replicas may lack.
+//!
+//! Each takes the same few bytes, however its frames are strewn among those of other groups: a shard has half a million, and hardly any is asked
+//! for again.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use bytes::Bytes;
+use model::GroupId;
+use replication::{Descriptor, EntryHead};
+
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use crate::log::Lsn;
+
+/// The last entries of a group that were applied, without a gap.
+#[derive(Debug, Default)]
+pub(crate) struct Kept {
+    first_index: u64,
+    entries: VecDeque<Written>,
+}
+
+/// One of them.
+#[derive(Debug)]
+pub(crate) struct Written {
+    pub(crate) term: u64,
+    pub(crate) descriptor: Option<Descriptor>,
+    /// Its extent.
+    pub(crate) lsn: Lsn,
+    /// In that, from its first frame to the end of its last: see [`sift`].
+    pub(crate) within: Range<u32>,
+    /// When that was handed to the device.
+    pub(crate) submitted_us: u64,
+}
+
+impl Kept {
+    /// Adds the entry with this index, in the place of what was there and behind it. Beyond `entries_max` the first is forgotten.
+    pub(crate) fn push(&mut self, index: u64, entry: Written, entries_max: usize) {
+        // What lies between was copied, not applied.
+        let stays = self.position(index).filter(|stays| *stays <= self.entries.len());
+        self.entries.truncate(stays.unwrap_or(0));
+        if self.entries.len() >= entries_max {
+            self.entries.pop_front();
+        }
+        self.first_index = index - self.entries.len() as u64;
+        self.entries.push_back(entry);
+    }
+
+    pub(crate) fn get(&self, head: &EntryHead) -> Option<&Written> {
+        self.entries.get(self.position(head.index)?).filter(|entry| entry.head(head.index) == *head)
+    }
+
+    /// The entry with this index, or the first behind it.
+    pub(crate) fn first_from(&self, index: u64) -> Option<&Written> {
+        self.entries.get(self.position(index).unwrap_or(0))
+    }
+
+    /// What the consensus knows of them, in order.
+    pub(crate) fn heads(&self) -> impl DoubleEndedIterator<Item = EntryHead> + '_ {
+        self.entries.iter().enumerate().map(|(at, entry)| entry.head(self.first_index + at as u64))
+    }
+
+    fn position(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.first_index)?).ok()
+    }
+}
+
+impl Written {
+    const fn head(&self, index: u64) -> EntryHead {
+        EntryHead { term: self.term, index, descriptor: self.descriptor }
+    }
+}
+
+/// The frames of an entry, out of pieces of log that begin with its first and end with its last. Nothing is copied. `None` when a header is damaged.
+pub(crate) fn sift(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -> Option<Vec<Bytes>> {
+    if pieces.iter().map(Bytes::len).sum::<usize>() == descriptor.frames_bytes as usize {
+        return Some(pieces);
+    }
+    let (mut pieces, mut own) = (VecDeque::from(pieces), Vec::new());
+    while let Some(piece) = pieces.front() {
+        let header = if piece.len() >= FRAME_HEADER_BYTES {
+            FrameHeader::decode(piece)
+        } else {
+            FrameHeader::decode(&pieces.iter().flatten().copied().take(FRAME_HEADER_BYTES).collect::<Vec<_>>())
+        };
+        let header = header.ok()?;
+        let is_own = header.group == group && matches!(header.kind, FrameKind::Batch | FrameKind::Control);
+        let mut left = header.frame_bytes();
+        while left > 0 {
+            let piece = pieces.front_mut()?;
+            let part = piece.split_to(left.min(piece.len()));
+            left -= part.len();
+            own.extend(is_own.then_some(part));
+            if piece.is_empty() {
+                pieces.pop_front();
+            }
+        }
+    }
+    Some(own)
+}
+
+const _: () = assert!(size_of::<Written>() <= 48);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_kept_without_a_gap_and_not_too_many() {
+        let mut kept = Kept::default();
+        let mut push = |index, term| {
+            kept.push(index, Written { term, descriptor: None, lsn: Lsn(0), within: 0..0, submitted_us: 0 }, 3);
+            kept.heads().map(|head| (head.index, head.term)).collect::<Vec<_>>()
+        };
+        assert_eq!([5, 6, 7, 8].map(|index| push(index, 1))[3], [(6, 1), (7, 1), (8, 1)]);
+        assert_eq!(push(7, 2), [(6, 1), (7, 2)]);
+        assert_eq!(push(9, 2), [(9, 2)]);
+        assert_eq!(push(4, 3), [(4, 3)]);
+    }
+
+    #[test]
+    fn frames_of_an_entry_are_found_among_others_wherever_pieces_meet() {
+        let frame = |kind, group| {
+            let header = FrameHeader { payload_bytes: 9, ..FrameHeader::new(kind, GroupId(group)) };
+            [&header.encode()[..], b"a payload"].concat()
+        };
+        let (first, last) = (frame(FrameKind::Control, 1), frame(FrameKind::Batch, 1));
+        let others = [frame(FrameKind::Batch, 2), frame(FrameKind::Moved, 1), frame(FrameKind::HardState, 1)];
+        let mut log = [&first[..], &others.concat(), &last].concat();
+        let descriptor = Descriptor { frames_count: 2, frames_bytes: 146, frames_crc: 0 };
+        let sifted = |log: &[u8], piece_bytes| {
+            let pieces = log.chunks(piece_bytes).map(Bytes::copy_from_slice).collect();
+            sift(pieces, GroupId(1), descriptor).map(|own| own.concat())
+        };
+        for piece_bytes in 1..=log.len() {
+            assert_eq!(sifted(&log, piece_bytes), Some([&first[..], &last].concat()));
+        }
+        assert_eq!(sifted(&log[..log.len() - 1], 100), None);
+        log[first.len() + 8] = 1;
+        assert_eq!(sifted(&log, 100), None, "damage makes no frame its own");
+    }
+}
