@@ -5,6 +5,8 @@
 //! ```
 //! A tag is never used again for something else. The handshake of a link (docs/cluster.md) says which tags both nodes know.
 
+mod terse;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +22,7 @@ use model::{
 };
 use replication::ReplicaId;
 
+pub use self::terse::Terse;
 use crate::event::{
     Append, AppendTimes, Appended, Follow, GroupMessage, LastAdministrator, LeadOrder, LeaseRequest, Mail, Op, Origin,
     PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, SessionId, StorageOf, StreamSpec,

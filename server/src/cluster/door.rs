@@ -298,7 +298,7 @@ impl PeerDoor {
             Ok(())
         };
         let ended = tokio::select! {
-            written = answers.write_to(write) => written,
+            written = answers.write_to(write, None) => written,
             asked = asking => asked,
         };
         answers.connected(false);

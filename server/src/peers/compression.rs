@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::compression::{Compression, Compressor};
 use clap::ValueEnum;
-use engine::wire::Parcel;
+use engine::wire::{Parcel, Terse};
 use serde::Deserialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
@@ -32,11 +32,12 @@ pub(crate) enum PeerCompression {
 pub(super) struct Packer {
     thrift: Thrift,
     compressor: Compressor,
+    terse: Option<Terse>,
 }
 
 impl Packer {
-    pub(super) const fn new(setting: PeerCompression) -> Self {
-        Self { thrift: Thrift::new(setting), compressor: Compressor::new(Compression::Zstd) }
+    pub(super) const fn new(setting: PeerCompression, terse: Option<Terse>) -> Self {
+        Self { thrift: Thrift::new(setting), compressor: Compressor::new(Compression::Zstd), terse }
     }
 
     /// Writes a message, compressed or not, as far as a buffer takes it. Gives back how many bytes it has become.
@@ -44,20 +45,24 @@ impl Packer {
     /// # Errors
     /// When the connection is gone.
     pub(super) async fn write(&mut self, to: &mut (impl AsyncWrite + Unpin), mut parcel: Parcel) -> io::Result<usize> {
-        if parcel.bytes() < LARGE_BYTES_MIN {
-            frame::write(to, &parcel).await?;
-            return Ok(parcel.bytes());
-        }
         let mut form = Form::Plain;
-        if self.thrift.wants_smaller(Instant::now()) {
+        let is_large = parcel.bytes() >= LARGE_BYTES_MIN;
+        if is_large && self.thrift.wants_smaller(Instant::now()) {
             // What is in the buffer does not wait until this one is compressed.
             to.flush().await?;
             (form, parcel) = self.pack(parcel).await?;
         }
-        let begun = Instant::now();
+        if form == Form::Plain
+            && let Some(head) = self.terse.as_mut().and_then(|terse| terse.shorten(&parcel.head, &parcel.payload))
+        {
+            (form, parcel) = (Form::Terse, Parcel { head, payload: Vec::new() });
+        }
+        let begun = is_large.then(Instant::now);
         frame::write_as(to, form, &parcel).await?;
-        let now = Instant::now();
-        self.thrift.wrote(parcel.bytes(), now - begun, now);
+        if let Some(begun) = begun {
+            let now = Instant::now();
+            self.thrift.wrote(parcel.bytes(), now - begun, now);
+        }
         Ok(parcel.bytes())
     }
 
@@ -143,7 +148,7 @@ impl Thrift {
     }
 }
 
-/// Smaller messages go as they are: a lone append has most of its time from the way, not from its bytes.
+/// Smaller messages are not compressed: a lone append has most of its time from the way, not from its bytes.
 const LARGE_BYTES_MIN: usize = 4 << 10;
 /// Compressed, or the other way, in up to 0.2 ms.
 const AT_ONCE_BYTES_MAX: usize = 64 << 10;

@@ -32,7 +32,7 @@ async fn carry(setting: PeerCompression, messages: &[Vec<u8>], pause: Duration) 
         inbox.next().await.expect("a message");
     };
     tokio::select! {
-        ended = outbox.write_to(near) => panic!("{ended:?}"),
+        ended = outbox.write_to(near, None) => panic!("{ended:?}"),
         () = hearing => {}
     }
     assert_eq!(sent.plain_bytes.get(), messages.iter().map(|message| message.len() as u64).sum::<u64>());

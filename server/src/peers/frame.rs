@@ -1,5 +1,5 @@
 //! Messages on a connection between nodes: `bytes u32, crc32c u32`, both little endian, then so many bytes. The highest bit of `bytes` says that
-//! they are compressed. The checksum is of the bytes as they travel.
+//! they are compressed, the next that they are terse. The checksum is of the bytes as they travel.
 
 use std::io;
 
@@ -14,6 +14,8 @@ pub(super) enum Form {
     Plain,
     /// As one zstd frame. Only on a link, whose other end is known.
     Compressed,
+    /// As [`engine::wire::Terse`] has them. Only on a link, too.
+    Terse,
 }
 
 /// Writes a message, as far as a buffer takes it.
@@ -29,10 +31,11 @@ pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, par
     #[cfg(feature = "faults")]
     come_through().await?;
     let crc = parcel.payload.iter().fold(crc32c::crc32c(&parcel.head), |crc, piece| crc32c::crc32c_append(crc, piece));
-    let len = i32::try_from(parcel.bytes()).map_err(io::Error::other)?.cast_unsigned();
+    let len = u32::try_from(parcel.bytes()).ok().filter(|len| *len < TERSE).ok_or(io::ErrorKind::InvalidInput)?;
     let form = match form {
         Form::Plain => 0,
         Form::Compressed => COMPRESSED,
+        Form::Terse => TERSE,
     };
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&(len | form).to_le_bytes());
@@ -52,7 +55,7 @@ pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, par
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
     match read_any(from, bytes_max).await? {
         Some((Form::Plain, bytes)) => Ok(Some(bytes)),
-        Some((Form::Compressed, _)) => Err(io::Error::other("a compressed message, where none may be")),
+        Some((Form::Compressed | Form::Terse, _)) => Err(io::Error::other("a compressed message, where none may be")),
         None => Ok(None),
     }
 }
@@ -68,8 +71,12 @@ pub(super) async fn read_any(
         read => read?,
     };
     let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-    let form = if number(0) & COMPRESSED == 0 { Form::Plain } else { Form::Compressed };
-    let (len, crc) = ((number(0) & !COMPRESSED) as usize, number(4));
+    let (form, len) = match number(0) {
+        len @ ..TERSE => (Form::Plain, len),
+        marked @ TERSE..COMPRESSED => (Form::Terse, marked - TERSE),
+        marked @ COMPRESSED.. => (Form::Compressed, marked - COMPRESSED),
+    };
+    let (len, crc) = (len as usize, number(4));
     if len > bytes_max {
         return Err(io::Error::other(format!("a message of {len} bytes, and {bytes_max} may be")));
     }
@@ -107,6 +114,7 @@ async fn come_through() -> io::Result<()> {
 pub(crate) const LINE_BYTES_MAX: usize = 16 << 20;
 const HEADER_BYTES: usize = 8;
 const COMPRESSED: u32 = 1 << 31;
+const TERSE: u32 = 1 << 30;
 /// Memory that is taken at once for somebody's word.
 const BELIEVED_BYTES: usize = 64 << 10;
 

@@ -4,6 +4,7 @@ use std::io;
 
 use api::compression::{Compression, Decompressor};
 use bytes::Bytes;
+use engine::wire::Terse;
 use tokio::io::{AsyncRead, BufReader};
 
 use super::compression::aside;
@@ -13,13 +14,18 @@ use super::frame::{self, Form, LINE_BYTES_MAX};
 pub(crate) struct Inbox<R> {
     from: BufReader<R>,
     decompressor: Decompressor,
+    terse: Terse,
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
     /// Those of a connection.
     #[must_use]
     pub(crate) fn new(from: R) -> Self {
-        Self { from: BufReader::with_capacity(BUFFER_BYTES, from), decompressor: Decompressor::default() }
+        Self {
+            from: BufReader::with_capacity(BUFFER_BYTES, from),
+            decompressor: Decompressor::default(),
+            terse: Terse::default(),
+        }
     }
 
     /// Waits for the next one; `None` at the end of the connection. None has more than [`LINE_BYTES_MAX`], however it came.
@@ -30,6 +36,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         match frame::read_any(&mut self.from, LINE_BYTES_MAX).await? {
             Some((Form::Plain, bytes)) => Ok(Some(bytes)),
             Some((Form::Compressed, bytes)) => self.unpack(bytes).await.map(Some),
+            Some((Form::Terse, bytes)) => match self.terse.restore(&bytes) {
+                Ok(restored) => Ok(Some(restored.into())),
+                Err(_) => Err(io::Error::other("a terse message makes no sense")),
+            },
             None => Ok(None),
         }
     }

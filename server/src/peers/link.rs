@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::event::Mail;
-use engine::wire::Line;
+use engine::wire::{Line, Terse};
 use replication::ReplicaId;
 use tokio::io::AsyncWriteExt as _;
 
@@ -85,7 +85,7 @@ impl Links {
             }
             self.peers.grow_older().await;
             for (to, _) in self.mail.iter().filter(|(_, line)| line.is_up()) {
-                if let Ok(mut link) = self.open(*to, Lane::Mail).await {
+                if let Ok((mut link, _)) = self.open(*to, Lane::Mail).await {
                     let _ = link.shutdown().await;
                 }
             }
@@ -101,10 +101,11 @@ impl Links {
         let mut told = None;
         loop {
             let ended = match self.open(to, lane).await {
-                Ok(stream) => {
+                Ok((stream, protocol)) => {
                     (pause, told) = (PAUSE_MIN, None);
                     line.connected(true);
-                    let ended = carry(stream, line, &heard).await;
+                    let terse = (lane == Lane::Mail && protocol >= Protocols::TERSE).then(Terse::default);
+                    let ended = carry(stream, line, terse, &heard).await;
                     line.connected(false);
                     lost();
                     ended
@@ -124,7 +125,8 @@ impl Links {
         }
     }
 
-    async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<Channel> {
+    /// Gives back the protocol that is spoken, too.
+    async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<(Channel, u16)> {
         let node = self.peers.membership.member(to).expect("links go to members");
         let address = &node.address;
         let mut stream = if self.peers.membership.is_encrypted {
@@ -144,9 +146,9 @@ impl Links {
         let asked = Instant::now();
         say(&mut stream, &hello).await?;
         match hear(&mut stream).await? {
-            Welcome::Linked { time, .. } => {
+            Welcome::Linked { time, protocol } => {
                 let heard = time.map_or(Ok(()), |time| self.peers.clocks.hear(node.id, time, asked.elapsed()));
-                heard.map(|()| stream).map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
+                heard.map(|()| (stream, protocol)).map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
             }
             Welcome::Forgotten { life } => {
                 self.peers.own_up(node.id, life).await?;
@@ -163,7 +165,7 @@ impl Links {
 }
 
 /// Writes what is posted and hears the answers, until the connection breaks.
-async fn carry(stream: Channel, line: &Outbox, heard: impl Fn(Line)) -> io::Result<()> {
+async fn carry(stream: Channel, line: &Outbox, terse: Option<Terse>, heard: impl Fn(Line)) -> io::Result<()> {
     let (read, write) = tokio::io::split(stream);
     let hearing = async {
         let mut inbox = Inbox::new(read);
@@ -173,7 +175,7 @@ async fn carry(stream: Channel, line: &Outbox, heard: impl Fn(Line)) -> io::Resu
         Err(io::Error::other("the other node has closed it"))
     };
     tokio::select! {
-        written = line.write_to(write) => written,
+        written = line.write_to(write, terse) => written,
         heard = hearing => heard,
     }
 }

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use engine::wire::Parcel;
+use engine::wire::{Parcel, Terse};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::sync::Notify;
 
@@ -66,10 +66,14 @@ impl Outbox {
         }
     }
 
-    /// Writes whatever comes, until the connection breaks.
-    pub(crate) async fn write_to(&self, connection: impl AsyncWrite + Unpin) -> std::io::Result<()> {
+    /// Writes whatever comes, until the connection breaks; with `terse` where the other end knows that.
+    pub(crate) async fn write_to(
+        &self,
+        connection: impl AsyncWrite + Unpin,
+        terse: Option<Terse>,
+    ) -> std::io::Result<()> {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, connection);
-        let mut packer = Packer::new(self.compression);
+        let mut packer = Packer::new(self.compression, terse);
         loop {
             let next = self.parcels.borrow_mut().pop_front();
             if let Some(parcel) = next {

@@ -20,7 +20,7 @@ pub(crate) struct Sent {
     pub(super) count: Counter,
     /// As they went.
     pub(super) bytes: Counter,
-    /// As they were before they were compressed.
+    /// As they were before they were made smaller.
     pub(super) plain_bytes: Counter,
 }
 
@@ -55,9 +55,11 @@ type Row = (&'static str, &'static str, fn(&Sent) -> &Counter);
 const ROWS: [Row; 3] = [
     ("millrace_peer_sent_messages_total", "Messages to another node.", |sent| &sent.count),
     ("millrace_peer_sent_bytes_total", "Bytes of messages to another node, as they went.", |sent| &sent.bytes),
-    ("millrace_peer_plain_bytes_total", "Bytes of the same messages before some of them were compressed.", |sent| {
-        &sent.plain_bytes
-    }),
+    (
+        "millrace_peer_plain_bytes_total",
+        "Bytes of the same messages before they were made terse, or compressed.",
+        |sent| &sent.plain_bytes,
+    ),
 ];
 
 #[cfg(test)]
