@@ -19,6 +19,8 @@ class Cluster:
 
     def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False):
         self.founding = ["--encrypt"] if encrypt else []
+        # The flags by which commands show a certificate.
+        self.shown = []
         self.folder = pathlib.Path(folder)
         self.driver, self.arguments = driver, arguments
         self.nodes = [self.node(number) for number in range(1, nodes + 1)]
@@ -52,7 +54,7 @@ class Cluster:
 
     def command(self, *arguments):
         return subprocess.run(
-            [millrace_process.binary(), "cluster", *arguments], capture_output=True, text=True, timeout=120, check=False
+            [millrace_process.binary(), "cluster", *arguments, *self.shown], capture_output=True, text=True, timeout=120, check=False
         )
 
     def lead_by(self, node):

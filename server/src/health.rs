@@ -4,20 +4,22 @@ use std::sync::Arc;
 
 use engine::shard::ShardStats;
 
+use crate::certificates::Watched;
 use crate::metrics::ShardsShown;
 use crate::trouble::Trouble;
 use crate::{clock, fill};
 
-/// What its shards and its tier say.
+/// What its shards, its tier and its certificates say.
 #[derive(Clone)]
 pub(crate) struct Health {
     shards: ShardsShown,
     tier: Arc<Trouble>,
+    certificates: Watched,
 }
 
 impl Health {
-    pub(crate) const fn new(shards: ShardsShown, tier: Arc<Trouble>) -> Self {
-        Self { shards, tier }
+    pub(crate) const fn new(shards: ShardsShown, tier: Arc<Trouble>, certificates: Watched) -> Self {
+        Self { shards, tier, certificates }
     }
 
     /// What the shards say.
@@ -37,6 +39,7 @@ impl Health {
         let mut lines = fill::conditions(&self.shards());
         lines.extend(self.tier.lines());
         lines.extend(clock::condition());
+        lines.extend(self.certificates.conditions());
         lines
     }
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod admission;
+mod certificates;
 mod clock;
 mod cluster;
 mod descriptors;

@@ -15,6 +15,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::access::Gate;
 use crate::admission;
+use crate::certificates::{Certificates, Watched};
 use crate::cluster::{Cluster, Part};
 use crate::descriptors::{Descriptors, Parts};
 use crate::front::{self, Seed};
@@ -22,6 +23,7 @@ use crate::health::Health;
 use crate::listen_address::bind;
 use crate::meters::Keeper;
 use crate::metrics::{self, FrontMetrics};
+use crate::peers::certified::Certified;
 use crate::peers::traffic::{self, Traffic};
 use crate::phase::Phase;
 use crate::process;
@@ -73,7 +75,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     process::started();
     let settings = &loaded.settings;
     // Before anything is touched: whoever has a mistake in a setting or a file hears of it at once.
-    let Checked { filter, init, tls, root_out } = match Checked::of(settings) {
+    let Checked { filter, init, tls, certified, root_out } = match Checked::of(settings) {
         Ok(checked) => checked,
         Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
     };
@@ -105,6 +107,12 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         Ok(tier) => tier,
         Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
     };
+    let mut certificates = Watched::default();
+    if let Some(certified) = certified
+        && let Err(why) = certificates.add(certified)
+    {
+        return refuse(EXIT_SYSTEM, &why);
+    }
     // Nobody is served before there is a cluster to serve.
     let place = tier.as_ref().map_or(Some(""), Tier::place);
     let part = match Part::take(settings, &mut config, place) {
@@ -139,9 +147,9 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         Err(why) => return refuse(EXIT_SYSTEM, &why),
     };
     if let Some(tls) = &tls
-        && let Err(error) = tls.watch_files()
+        && let Err(why) = certificates.add(tls.certificates())
     {
-        return refuse(EXIT_SYSTEM, &format!("cannot watch the certificates: {error}"));
+        return refuse(EXIT_SYSTEM, &why);
     }
     let carried = carry(settings, descriptors, &node);
     let settings = &carried.settings;
@@ -156,8 +164,15 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     let gate = Gate::new(node.tokens(), settings.requires_tokens(), root);
     let (ready, prepared) =
         Ready::of_fronts(listeners.len(), ToMake { init, root_out, root_leftover: RootOut::leftover(settings) });
-    let doors = Doors { gate: &gate, keeper: &keeper, tls: tls.as_ref(), cluster: part.cluster.as_ref(), trouble };
-    let reload = Reload { tls: tls.clone(), file: loaded.file.clone() };
+    let doors = Doors {
+        gate: &gate,
+        keeper: &keeper,
+        tls: tls.as_ref(),
+        certificates: &certificates,
+        cluster: part.cluster.as_ref(),
+        trouble,
+    };
+    let reload = Reload { certificates: certificates.clone(), file: loaded.file.clone() };
     let asked = signals.serve(move || reload.run());
     let (phases, fronts) = match start_fronts(settings, &node, &doors, listeners.into_iter().zip(ready)) {
         Ok(started) => started,
@@ -207,6 +222,7 @@ struct Checked {
     init: Option<InitFile>,
     /// None without TLS, and with a certificate that the server signs itself.
     tls: Option<Tls>,
+    certified: Option<Arc<Certificates<Certified>>>,
     root_out: RootOut,
 }
 
@@ -216,7 +232,8 @@ impl Checked {
         let root_out = RootOut::of(settings);
         root_out.check()?;
         let filter = log::filter(&settings.log)?;
-        Ok(Self { filter, init: InitFile::load(&settings.init_file)?, tls: Tls::load(settings)?, root_out })
+        let certified = Certified::load([&settings.peer_cert, &settings.peer_key, &settings.peer_ca])?;
+        Ok(Self { filter, init: InitFile::load(&settings.init_file)?, tls: Tls::load(settings)?, certified, root_out })
     }
 }
 
@@ -407,6 +424,7 @@ struct Doors<'a> {
     gate: &'a Gate,
     keeper: &'a Keeper,
     tls: Option<&'a Tls>,
+    certificates: &'a Watched,
     cluster: Option<&'a Cluster>,
     /// Of the tier.
     trouble: Arc<Trouble>,
@@ -434,13 +452,14 @@ fn start_fronts(
     let peers = seats.first().map(|seat| seat.peers.clone());
     let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
         // Weak, so that a page that is being made does not keep the shards.
-        let (node, metrics) = (Arc::downgrade(node), metrics.clone());
+        let (node, metrics, certificates) = (Arc::downgrade(node), metrics.clone(), doors.certificates.clone());
         Arc::new(move || {
             let fronts: Vec<&FrontMetrics> = metrics.iter().map(|m| &**m).collect();
             let node = node.upgrade();
             let shards = node.as_ref().map(|node| node.stats()).unwrap_or_default();
             let mut page = metrics::render(&fronts, &shards, recovery_took);
             traffic::render(&mut page, &traffic);
+            certificates.render(&mut page);
             if let Some(peers) = &peers {
                 peers.clocks.render(&mut page);
                 page += &metrics::render_replication(&peers.leaders.shown());
@@ -451,7 +470,7 @@ fn start_fronts(
     let health = {
         let node = Arc::downgrade(node);
         let shards = Arc::new(move || node.upgrade().map(|node| node.stats()).unwrap_or_default());
-        Health::new(shards, Arc::clone(&doors.trouble))
+        Health::new(shards, Arc::clone(&doors.trouble), doors.certificates.clone())
     };
     let limits = admission::Shared::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
     let mut seats = seats.into_iter();

@@ -4,6 +4,7 @@
 //! other. Whoever opens a link sends; the other end, `cluster::door`, only answers.
 
 pub(crate) mod asks;
+pub(crate) mod certified;
 pub(crate) mod change;
 pub(crate) mod channel;
 pub(crate) mod clocks;

@@ -1,13 +1,13 @@
 //! What SIGHUP puts in force without a restart: new certificates, and the log's filter when it is not a flag or a variable.
 
+use crate::certificates::Watched;
 use crate::log;
 use crate::settings::SettingsFile;
-use crate::tls::Tls;
 
 /// What can be read again.
 pub(crate) struct Reload {
     /// The certificates.
-    pub(crate) tls: Option<Tls>,
+    pub(crate) certificates: Watched,
     /// The settings.
     pub(crate) file: Option<SettingsFile>,
 }
@@ -15,12 +15,12 @@ pub(crate) struct Reload {
 impl Reload {
     /// Reads it, and says in the log what came of it. Where something is wrong, what was in force stays.
     pub(crate) fn run(&self) {
-        if self.tls.is_none() && self.file.is_none() {
+        if self.certificates.is_empty() && self.file.is_none() {
             tracing::info!("SIGHUP: there are no certificates and no settings file to read again, so nothing changes");
         }
-        if let Some(tls) = &self.tls {
+        if !self.certificates.is_empty() {
             tracing::info!("SIGHUP: reading the certificates again");
-            tls.reload();
+            self.certificates.reload();
         }
         if let Some(file) = &self.file {
             match reload_settings(file) {

@@ -185,6 +185,13 @@ settings! {
     /// TLS with a certificate that the server signs itself and keeps in the data directory: for development
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     tls_self: bool = false, "tls-self", "MILLRACE_TLS_SELF";
+    /// Certificate chain in PEM that this node shows to the other nodes of its cluster, in place of the one that it has made itself. Read
+    /// again like tls-cert
+    peer_cert: PathBuf = PathBuf::new(), "peer-cert", "MILLRACE_PEER_CERT";
+    /// Private key of that certificate in PEM
+    peer_key: PathBuf = PathBuf::new(), "peer-key", "MILLRACE_PEER_KEY";
+    /// Certificates in PEM of those who may sign for nodes; with it every other node, and `millrace cluster`, must show a certificate
+    peer_ca: PathBuf = PathBuf::new(), "peer-ca", "MILLRACE_PEER_CA";
     ["Access"]
     /// Whether requests need an access token. auto: yes with a root token in the settings, and on any address that is not
     /// loopback unless --insecure
@@ -472,6 +479,7 @@ fn warn(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
     let mut warnings = warnings::unknown_variables(std::env::vars_os(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),
+        ("peer-key", Some(settings.peer_key.as_path())),
         ("root-token-file", settings.root_token_file.get()),
         ("the settings file", file.filter(|file| file.has("root-token")).map(|file| file.path())),
     ];

@@ -34,3 +34,17 @@ def test_records_travel_compressed_and_come_as_they_were(tmp_path):
         print("bytes sent", sent_bytes, "of", plain_bytes)
         assert plain_bytes > 2 * sum(len(body) for bodies in written.values() for body in bodies)
         assert sent_bytes < plain_bytes / 3
+
+
+def test_little_travels_beside_a_lone_record(tmp_path):
+    with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS) as cluster:
+        leader = cluster.nodes[0]
+        cluster.lead_by(leader)
+        basin = raw_http.Basin(leader.target, "some-basin")
+        basin.create_basin(name="some-basin")
+        basin.create_stream(name="s")
+        before = leader.metric("millrace_peer_sent_bytes_total")
+        for _ in range(500):
+            assert basin.stream("s").append("x" * 100).status == 200
+        to_each = (leader.metric("millrace_peer_sent_bytes_total") - before) / 2
+        assert 100 < to_each / 500 < 200, "as they lie in memory, its headers alone have 158 bytes"

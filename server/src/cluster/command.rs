@@ -1,6 +1,6 @@
 //! `millrace cluster`: founds a cluster, and shows how it is.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
@@ -11,12 +11,22 @@ use super::replace::replace;
 use super::resize::{add, remove};
 use super::seat::Seat;
 use super::status::{StatusArgs, status};
+use crate::peers::certified::Certified;
 
 /// Arguments of `millrace cluster`.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: Command,
+    /// Certificate chain in PEM to show to nodes that have --peer-ca
+    #[arg(long, global = true, env = "MILLRACE_PEER_CERT", value_name = "FILE", help_heading = "TLS")]
+    peer_cert: Option<PathBuf>,
+    /// Its private key in PEM
+    #[arg(long, global = true, env = "MILLRACE_PEER_KEY", value_name = "FILE", help_heading = "TLS")]
+    peer_key: Option<PathBuf>,
+    /// Certificates in PEM of those who may sign for nodes
+    #[arg(long, global = true, env = "MILLRACE_PEER_CA", value_name = "FILE", help_heading = "TLS")]
+    peer_ca: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -98,6 +108,10 @@ enum Command {
 /// Runs it.
 #[must_use]
 pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
+    let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));
+    if let Err(why) = Certified::load(files) {
+        return failed(&why);
+    }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error.to_string()),

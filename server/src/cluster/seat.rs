@@ -63,6 +63,7 @@ pub(super) async fn who(address: &str) -> Result<About, String> {
     match ask(address, &Hello::Who).await {
         Ok((Welcome::Node(about), key)) if about.key == key => Ok(*about),
         Ok(_) => Err(format!("{address} does not say who it is")),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error.to_string()),
         Err(error) => Err(format!(
             "no node answers at {address}: {error}. It has to run with --peer-listen, and this is not the address for clients"
         )),

@@ -1,10 +1,11 @@
 //! Connections between nodes, encrypted: both ends show the certificate of their data directory, and are known by it. Among nodes of one machine
-//! links are in clear text, as nothing leaves it.
+//! links are in clear text, as nothing leaves it. With certificates of the operator's own, see `certified`.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::wire::Parcel;
 use rustix::net::sockopt;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -15,10 +16,13 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+    AlertDescription, CipherSuite, ClientConfig, ConnectionCommon, DigitallySignedStruct, DistinguishedName, Error,
+    ServerConfig, SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::certified::{Binding, Certified, vouch, voucher};
+use super::frame::{self, SILENCE_MAX};
 use super::identity::{Fingerprint, Identity, SERVER_NAME};
 
 /// Both directions of a connection, encrypted or not.
@@ -56,11 +60,15 @@ pub(crate) async fn open_clear(address: &str) -> io::Result<Channel> {
 /// When nobody listens there, or does not speak TLS.
 pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
     let stream = connect(address).await?;
-    let name = ServerName::try_from(SERVER_NAME).expect("a name");
-    let connecting = TlsConnector::from(client_config(me).map_err(io::Error::other)?).connect(name, stream);
-    let stream = in_time(connecting).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(Fingerprint::of);
-    let who = shown.ok_or_else(|| io::Error::other("it shows no certificate"))?;
+    let certified = Certified::in_force();
+    let config = client_config(me, certified.as_deref()).map_err(io::Error::other)?;
+    let opening = async {
+        let mut stream = TlsConnector::from(config).connect(name_in(address), stream).await?;
+        let shown = Shown::on(stream.get_ref().1, [CALLER, CALLED])?;
+        let who = shown.by_whom(&mut stream, certified.and(me)).await?;
+        Ok((stream, who.ok_or_else(|| io::Error::other("it shows no certificate"))?))
+    };
+    let (stream, who) = in_time(opening).await.map_err(|error| explain(address, error))?;
     Ok((Box::new(stream), who))
 }
 
@@ -72,17 +80,78 @@ pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(
     tune(&stream)?;
     let mut first = [0];
     in_time(stream.peek(&mut first)).await?;
+    let certified = Certified::in_force();
     if first[0] != TLS_HANDSHAKE {
-        if stream.read_u8().await? != CLEAR_TEXT || !stream.peer_addr()?.ip().is_loopback() {
+        let needs_tls = certified.is_some_and(|certified| certified.authority.is_some());
+        if needs_tls || stream.read_u8().await? != CLEAR_TEXT || !stream.peer_addr()?.ip().is_loopback() {
             return Err(io::Error::other("it does not speak TLS"));
         }
         return Ok((Box::new(stream), Caller::Local));
     }
-    let accepting = TlsAcceptor::from(server_config(me).map_err(io::Error::other)?).accept(stream);
-    let stream = in_time(accepting).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let caller = shown.map_or(Caller::Stranger, |certificate| Caller::Known(Fingerprint::of(certificate)));
-    Ok((Box::new(stream), caller))
+    let config = server_config(me, certified.as_deref()).map_err(io::Error::other)?;
+    let accepting = async {
+        let mut stream = TlsAcceptor::from(config).accept(stream).await?;
+        let shown = Shown::on(stream.get_ref().1, [CALLED, CALLER])?;
+        let who = shown.by_whom(&mut stream, certified.and(Some(me))).await?;
+        Ok((stream, who))
+    };
+    let (stream, who) = in_time(accepting).await?;
+    Ok((Box::new(stream), who.map_or(Caller::Stranger, Caller::Known)))
+}
+
+/// What the handshake of TLS has told.
+struct Shown {
+    certificate: Option<Fingerprint>,
+    /// Of this end and of the other one; none with versions that know nothing of it.
+    bindings: Option<(Binding, Binding)>,
+}
+
+impl Shown {
+    fn on<Side>(connection: &ConnectionCommon<Side>, [own, other]: [&[u8]; 2]) -> io::Result<Self> {
+        let binding = |end| connection.export_keying_material([0; 32], end, None).map_err(io::Error::other);
+        let bindings = (binding(own)?, binding(other)?);
+        Ok(Self {
+            certificate: connection.peer_certificates().and_then(<[_]>::first).map(Fingerprint::of),
+            bindings: (connection.alpn_protocol() == Some(VOUCHING)).then_some(bindings),
+        })
+    }
+
+    /// Whose key is at the other end. A node that has shown another certificate than its own, as `me` has, vouches for its end; all others say
+    /// nothing, in a message of no bytes.
+    async fn by_whom(self, stream: &mut impl Duplex, me: Option<&Identity>) -> io::Result<Option<Fingerprint>> {
+        let Some((own, other)) = self.bindings else { return Ok(self.certificate) };
+        let head = me.map(|me| vouch(me, &own)).transpose()?.unwrap_or_default();
+        let said = frame::write(stream, &Parcel { head, payload: Vec::new() }).await.and(stream.flush().await);
+        // Who has refused this end has said why before it went.
+        let word = frame::read(stream, WORD_BYTES_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        said?;
+        if word.is_empty() {
+            return Ok(self.certificate);
+        }
+        voucher(&word, &other)
+            .map(Some)
+            .ok_or_else(|| io::Error::other("it lacks the key of the node that it poses as"))
+    }
+}
+
+/// What a certificate of the operator's has to be for.
+fn name_in(address: &str) -> ServerName<'static> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).or_else(|_| SERVER_NAME.try_into()).expect("a name")
+}
+
+/// Says what to do where certificates are in the way.
+fn explain(address: &str, error: io::Error) -> io::Error {
+    let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(why)) => format!(
+            "the certificate of {address} is not taken ({why}): its peer-cert has to be valid, for that address, and signed by one in peer-ca here"
+        ),
+        Some(Error::AlertReceived(why)) if *why != AlertDescription::NoApplicationProtocol => format!(
+            "{address} wants a valid certificate that one in its peer-ca has signed ({why:?}): give it with --peer-cert and --peer-key"
+        ),
+        Some(_) | None => return error,
+    };
+    io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
 
 async fn in_time<T>(what: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -115,25 +184,37 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-fn client_config(me: Option<&Identity>) -> Result<Arc<ClientConfig>, Error> {
-    let provider = provider();
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+fn client_config(me: Option<&Identity>, certified: Option<&Certified>) -> Result<Arc<ClientConfig>, Error> {
+    let verifier = match certified.and_then(|certified| certified.authority.as_ref()) {
+        Some(authority) => Arc::clone(&authority.of_servers),
+        None => Arc::new(Whoever(provider())),
+    };
+    let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Whoever(provider)));
-    let config = match me {
-        Some(me) => builder.with_client_auth_cert(vec![me.certificate.clone()], me.key.clone_key())?,
-        None => builder.with_no_client_auth(),
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match (certified, me) {
+        (Some(certified), _) => builder.with_client_cert_resolver(certified.shown.clone()),
+        (None, Some(me)) => builder.with_client_auth_cert(vec![me.certificate.clone()], me.key.clone_key())?,
+        (None, None) => builder.with_no_client_auth(),
     };
+    config.alpn_protocols = vec![VOUCHING.to_vec()];
     Ok(Arc::new(config))
 }
 
-fn server_config(me: &Identity) -> Result<Arc<ServerConfig>, Error> {
-    let provider = provider();
-    let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+fn server_config(me: &Identity, certified: Option<&Certified>) -> Result<Arc<ServerConfig>, Error> {
+    let verifier = match certified.and_then(|certified| certified.authority.as_ref()) {
+        Some(authority) => Arc::clone(&authority.of_clients),
+        None => Arc::new(Whoever(provider())),
+    };
+    let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(Arc::new(Whoever(provider)))
-        .with_single_cert(vec![me.certificate.clone()], me.key.clone_key())?;
+        .with_client_cert_verifier(verifier);
+    let mut config = match certified {
+        Some(certified) => builder.with_cert_resolver(certified.shown.clone()),
+        None => builder.with_single_cert(vec![me.certificate.clone()], me.key.clone_key())?,
+    };
+    config.alpn_protocols = vec![VOUCHING.to_vec()];
     Ok(Arc::new(config))
 }
 
@@ -219,12 +300,17 @@ impl ClientCertVerifier for Whoever {
 /// What TLS begins with, and what says that there will be none.
 const TLS_HANDSHAKE: u8 = 0x16;
 const CLEAR_TEXT: u8 = b'm';
+/// Agreed on by ALPN: see [`Shown::by_whom`].
+const VOUCHING: &[u8] = b"millrace-vouching";
+/// The ends of a connection, for their [`Binding`].
+const CALLER: &[u8] = b"EXPORTER-millrace-caller";
+const CALLED: &[u8] = b"EXPORTER-millrace-called";
+/// A node's certificate has some 350 bytes.
+const WORD_BYTES_MAX: usize = 4 << 10;
 /// What the kernel takes before it can send it. Else it would take some MiB at once on any link, and nobody saw which ones are slow.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 const OPEN_TIME_MAX: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
-/// How long bytes may be on their way.
-pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {

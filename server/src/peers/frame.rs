@@ -2,6 +2,7 @@
 //! they are compressed, the next that they are terse. The checksum is of the bytes as they travel.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use engine::wire::Parcel;
@@ -100,18 +101,20 @@ pub(super) async fn read_any(
 /// Waits while the links are cut, as long as a connection bears it.
 #[cfg(feature = "faults")]
 async fn come_through() -> io::Result<()> {
-    let until = tokio::time::Instant::now() + super::channel::SILENCE_MAX;
+    let until = tokio::time::Instant::now() + SILENCE_MAX;
     while engine::driver::faults::is_cut() {
         if tokio::time::Instant::now() > until {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Ok(())
 }
 
 /// Most bytes of what nodes say to each other: the frames of some entries.
 pub(crate) const LINE_BYTES_MAX: usize = 16 << 20;
+/// How long bytes may be on their way.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
 const HEADER_BYTES: usize = 8;
 const COMPRESSED: u32 = 1 << 31;
 const TERSE: u32 = 1 << 30;

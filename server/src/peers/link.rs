@@ -12,6 +12,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::Peers;
 use super::asks::{Asks, Outcome};
+use super::certified::Certified;
 use super::channel::{self, Channel};
 use super::handshake::{Hello, Lane, Protocols, Welcome, hear, say};
 use super::identity::random;
@@ -85,8 +86,13 @@ impl Links {
             }
             self.peers.grow_older().await;
             for (to, _) in self.mail.iter().filter(|(_, line)| line.is_up()) {
-                if let Ok((mut link, _)) = self.open(*to, Lane::Mail).await {
-                    let _ = link.shutdown().await;
+                match self.open(*to, Lane::Mail).await {
+                    Ok((mut link, _)) => drop(link.shutdown().await),
+                    Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                        tracing::warn!(node = %NodeId(to.0), "links to another node could not be opened again: {error}");
+                    }
+                    // The links themselves find that out.
+                    Err(_) => {}
                 }
             }
             let wrong = clock::condition();
@@ -129,7 +135,7 @@ impl Links {
     async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<(Channel, u16)> {
         let node = self.peers.membership.member(to).expect("links go to members");
         let address = &node.address;
-        let mut stream = if self.peers.membership.is_encrypted {
+        let mut stream = if self.peers.membership.is_encrypted || Certified::in_force().is_some() {
             self.peers.reach(node).await?
         } else {
             channel::open_clear(address).await?

@@ -1,0 +1,274 @@
+//! Certificates in files that somebody else renews: read again when they change, and watched for their end.
+//!
+//! Files that are no good never take the place of those in force. Connections that are open keep what they began with.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
+
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use yasna::tags::TAG_UTCTIME;
+use yasna::{ASN1Result, BERReader, Tag};
+
+use crate::clock;
+
+/// Where they are, in PEM.
+#[derive(Debug, Clone)]
+pub(crate) struct Files {
+    /// The setting that names `cert`.
+    pub(crate) setting: &'static str,
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+    /// Those who may sign for the other end.
+    pub(crate) ca: Option<PathBuf>,
+}
+
+/// What is in them.
+pub(crate) struct Contents {
+    /// Invariant: not empty.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) key: PrivateKeyDer<'static>,
+    pub(crate) roots: Option<Arc<RootCertStore>>,
+}
+
+/// What was made of them when they were good for the last time.
+pub(crate) struct Certificates<T> {
+    files: Files,
+    make: Make<T>,
+    in_force: RwLock<(Arc<T>, Validity)>,
+}
+
+/// The text of an error is for the operator.
+type Make<T> = fn(&Files, Contents) -> Result<T, String>;
+
+/// Certificates, whatever is made of them.
+pub(crate) trait Renewed: Send + Sync {
+    fn files(&self) -> &Files;
+
+    /// Of the one in the chain that ends first.
+    fn validity(&self) -> Validity;
+
+    /// Puts the files in force as they are now.
+    fn read_again(&self) -> Result<(), String>;
+}
+
+/// In seconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Validity {
+    from_s: i64,
+    until_s: i64,
+}
+
+/// All that a server has.
+#[derive(Clone, Default)]
+pub(crate) struct Watched(Vec<Arc<dyn Renewed>>);
+
+impl<T> Certificates<T> {
+    /// Reads them.
+    ///
+    /// # Errors
+    /// When a file cannot be read or is not what it should be. The text is for the operator.
+    pub(crate) fn read(files: Files, make: Make<T>) -> Result<Arc<Self>, String> {
+        Ok(Arc::new(Self { in_force: RwLock::new(files.read(make)?), files, make }))
+    }
+
+    /// For the next connection.
+    pub(crate) fn in_force(&self) -> Arc<T> {
+        Arc::clone(&self.in_force.read().unwrap_or_else(PoisonError::into_inner).0)
+    }
+}
+
+impl<T: Send + Sync> Renewed for Certificates<T> {
+    fn files(&self) -> &Files {
+        &self.files
+    }
+
+    fn validity(&self) -> Validity {
+        self.in_force.read().unwrap_or_else(PoisonError::into_inner).1
+    }
+
+    fn read_again(&self) -> Result<(), String> {
+        let read = self.files.read(self.make)?;
+        *self.in_force.write().unwrap_or_else(PoisonError::into_inner) = read;
+        Ok(())
+    }
+}
+
+impl Watched {
+    /// Starts a thread that puts new files in force when they change.
+    ///
+    /// # Errors
+    /// When there can be no thread. The text is for the operator.
+    pub(crate) fn add(&mut self, certificates: Arc<dyn Renewed>) -> Result<(), String> {
+        self.0.push(Arc::clone(&certificates));
+        let mut seen = certificates.files().changed_at();
+        let mut failed = None;
+        let watching = move || {
+            loop {
+                std::thread::sleep(LOOK);
+                let now = certificates.files().changed_at();
+                // What failed is tried again: there may have been no descriptor to read with.
+                if now != seen || failed.is_some() {
+                    seen = now;
+                    failed = reload(&*certificates, failed.as_deref());
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("tls".to_owned());
+        thread.spawn(watching).map(drop).map_err(|error| format!("cannot watch the certificates: {error}"))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Puts the files in force as they are now, and says in the log what came of it.
+    pub(crate) fn reload(&self) {
+        self.0.iter().for_each(|certificates| drop(reload(&**certificates, None)));
+    }
+
+    /// A line for each that should have been renewed by now.
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = String> {
+        let now_s = (clock::now_ms() / 1000).cast_signed();
+        self.0.iter().filter_map(move |certificates| {
+            let (setting, end) = (certificates.files().setting, certificates.validity().near_end(now_s)?);
+            Some(format!("the certificate of {setting} {end}: renew it"))
+        })
+    }
+
+    /// Adds their ends to the page of `/metrics`.
+    pub(crate) fn render(&self, page: &mut String) {
+        let name = "millrace_certificate_expiry_timestamp_seconds";
+        if !self.is_empty() {
+            let _ = writeln!(page, "# HELP {name} When the certificate in force ends.\n# TYPE {name} gauge");
+        }
+        for of in &self.0 {
+            let _ = writeln!(page, "{name}{{setting=\"{}\"}} {}", of.files().setting, of.validity().until_s);
+        }
+    }
+}
+
+/// Gives back why it failed; what was `said` before is not said again.
+fn reload(certificates: &dyn Renewed, said: Option<&str>) -> Option<String> {
+    let (setting, failed) = (certificates.files().setting, certificates.read_again().err());
+    match failed.as_deref() {
+        None => tracing::info!(setting, "new certificates are in force for new connections"),
+        Some(why) if said != Some(why) => tracing::error!("the certificates before stay in force: {why}"),
+        Some(_) => {}
+    }
+    failed
+}
+
+impl Files {
+    /// What to say when certificate and key cannot be used together.
+    pub(crate) fn mismatch(&self, error: impl std::fmt::Display) -> String {
+        format!("the certificate in {} and the key in {}: {error}", self.cert.display(), self.key.display())
+    }
+
+    fn read<T>(&self, make: Make<T>) -> Result<(Arc<T>, Validity), String> {
+        let chain = chain(&self.cert)?;
+        let key = PrivateKeyDer::from_pem_file(&self.key)
+            .map_err(|e| format!("cannot read a private key from {}: {e}", self.key.display()))?;
+        let roots = self.ca.as_deref().map(roots).transpose()?;
+        let validity = chain.iter().filter_map(|one| Validity::of(one).ok()).min_by_key(|of| of.until_s);
+        let made = make(self, Contents { chain, key, roots })?;
+        Ok((Arc::new(made), validity.ok_or_else(|| format!("{} does not say when it ends", self.cert.display()))?))
+    }
+
+    /// When each file was last changed; a file that is away has no time.
+    fn changed_at(&self) -> Vec<Option<SystemTime>> {
+        let paths = [Some(&self.cert), Some(&self.key), self.ca.as_ref()];
+        paths.into_iter().flatten().map(|path| fs::metadata(path).and_then(|m| m.modified()).ok()).collect()
+    }
+}
+
+/// The file that a setting names, if it names one.
+pub(crate) fn named(path: &Path) -> Option<PathBuf> {
+    (!path.as_os_str().is_empty()).then(|| path.to_owned())
+}
+
+/// The authorities in a file.
+///
+/// # Errors
+/// When there is none. The text is for the operator.
+pub(crate) fn roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in chain(path)? {
+        roots.add(certificate).map_err(|e| format!("{} has no usable certificate: {e}", path.display()))?;
+    }
+    Ok(Arc::new(roots))
+}
+
+fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|e| format!("cannot read certificates from {}: {e}", path.display()))?;
+    if certificates.is_empty() {
+        return Err(format!("there is no certificate in {}", path.display()));
+    }
+    Ok(certificates)
+}
+
+impl Validity {
+    /// RFC 5280, 4.1: in what is signed it follows version, serial number, algorithm and issuer.
+    fn of(certificate: &[u8]) -> ASN1Result<Self> {
+        let field = |sequence: &[u8], at| {
+            let fields = yasna::parse_der(sequence, |all| all.collect_sequence_of(|field| field.read_der()))?;
+            let is_version = |field: &Vec<u8>| {
+                yasna::parse_der(field, |field| field.read_tagged(Tag::context(0), |number| number.read_u8())).is_ok()
+            };
+            ASN1Result::Ok(fields.into_iter().skip_while(is_version).nth(at).unwrap_or_default())
+        };
+        yasna::parse_der(&field(&field(certificate, 0)?, 3)?, |both| {
+            both.read_sequence(|both| Ok(Self { from_s: seconds(both.next())?, until_s: seconds(both.next())? }))
+        })
+    }
+
+    /// Whoever renews certificates does so with a third of their time left, be that hours or months.
+    fn near_end(self, now_s: i64) -> Option<String> {
+        match self.until_s - now_s {
+            ..0 => Some("has expired".to_owned()),
+            left_s if left_s > NEAR_END_S_MAX.min((self.until_s - self.from_s) / 10) => None,
+            left_s => Some(format!("expires within {} h", left_s / 3600 + 1)),
+        }
+    }
+}
+
+fn seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
+    Ok(if time.lookahead_tag()? == TAG_UTCTIME {
+        time.read_utctime()?.datetime().unix_timestamp()
+    } else {
+        time.read_generalized_time()?.datetime().unix_timestamp()
+    })
+}
+
+/// How often files are looked at.
+const LOOK: Duration = Duration::from_secs(2);
+/// Nobody is told of an end that is further away.
+const NEAR_END_S_MAX: i64 = 14 * 86_400;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_ways_to_write_a_time_are_read() {
+        let mut params = rcgen::CertificateParams::default();
+        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(2050, 1, 1));
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed");
+        assert_eq!(Validity::of(certificate.der()), Ok(Validity { from_s: 946_684_800, until_s: 2_524_608_000 }));
+        assert!(Validity::of(&[0x30, 0]).is_err());
+    }
+
+    #[test]
+    fn an_end_is_near_in_the_last_tenth_and_within_two_weeks() {
+        let said = |days: i64, left_h: i64| Validity { from_s: -days * 86_400, until_s: 0 }.near_end(-left_h * 3600);
+        assert_eq!([said(1, 3), said(3650, 15 * 24)], [None, None]);
+        assert_eq!(said(1, 2).as_deref(), Some("expires within 3 h"));
+        assert_eq!(said(3650, -1).as_deref(), Some("has expired"));
+    }
+}
