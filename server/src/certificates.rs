@@ -40,6 +40,7 @@ pub(crate) struct Certificates<T> {
     files: Files,
     make: Make<T>,
     in_force: RwLock<(Arc<T>, Validity)>,
+    failure: RwLock<Option<String>>,
 }
 
 /// The text of an error is for the operator.
@@ -49,11 +50,14 @@ type Make<T> = fn(&Files, Contents) -> Result<T, String>;
 pub(crate) trait Renewed: Send + Sync {
     fn files(&self) -> &Files;
 
-    /// Of the one in the chain that ends first.
+    /// Of the first in the chain: of the others there may be some that nobody needs.
     fn validity(&self) -> Validity;
 
     /// Puts the files in force as they are now.
     fn read_again(&self) -> Result<(), String>;
+
+    /// Why that has failed the last time, if it has.
+    fn failure(&self) -> Option<String>;
 }
 
 /// In seconds since the Unix epoch.
@@ -73,7 +77,7 @@ impl<T> Certificates<T> {
     /// # Errors
     /// When a file cannot be read or is not what it should be. The text is for the operator.
     pub(crate) fn read(files: Files, make: Make<T>) -> Result<Arc<Self>, String> {
-        Ok(Arc::new(Self { in_force: RwLock::new(files.read(make)?), files, make }))
+        Ok(Arc::new(Self { in_force: RwLock::new(files.read(make)?), failure: RwLock::default(), files, make }))
     }
 
     /// For the next connection.
@@ -92,9 +96,14 @@ impl<T: Send + Sync> Renewed for Certificates<T> {
     }
 
     fn read_again(&self) -> Result<(), String> {
-        let read = self.files.read(self.make)?;
-        *self.in_force.write().unwrap_or_else(PoisonError::into_inner) = read;
+        let read = self.files.read(self.make);
+        *self.failure.write().unwrap_or_else(PoisonError::into_inner) = read.as_ref().err().cloned();
+        *self.in_force.write().unwrap_or_else(PoisonError::into_inner) = read?;
         Ok(())
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.failure.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -106,15 +115,16 @@ impl Watched {
     pub(crate) fn add(&mut self, certificates: Arc<dyn Renewed>) -> Result<(), String> {
         self.0.push(Arc::clone(&certificates));
         let mut seen = certificates.files().changed_at();
-        let mut failed = None;
         let watching = move || {
             loop {
                 std::thread::sleep(LOOK);
                 let now = certificates.files().changed_at();
                 // What failed is tried again: there may have been no descriptor to read with.
-                if now != seen || failed.is_some() {
+                if now != seen {
                     seen = now;
-                    failed = reload(&*certificates, failed.as_deref());
+                    reload(&*certificates);
+                } else if certificates.failure().is_some() && certificates.read_again().is_ok() {
+                    say_renewed(&*certificates);
                 }
             }
         };
@@ -128,16 +138,25 @@ impl Watched {
 
     /// Puts the files in force as they are now, and says in the log what came of it.
     pub(crate) fn reload(&self) {
-        self.0.iter().for_each(|certificates| drop(reload(&**certificates, None)));
+        self.0.iter().for_each(|certificates| reload(&**certificates));
     }
 
-    /// A line for each that should have been renewed by now.
+    /// Proves that a start would take the files.
+    ///
+    /// # Errors
+    /// The text is for the operator.
+    pub(crate) fn would_start(&self) -> Result<(), String> {
+        self.0.iter().try_for_each(|certificates| certificates.read_again().map_err(no_start))
+    }
+
+    /// A line for each that should have been renewed by now, or was in vain.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
-        self.0.iter().filter_map(move |certificates| {
+        let ends = self.0.iter().filter_map(move |certificates| {
             let (setting, end) = (certificates.files().setting, certificates.validity().near_end(now_s)?);
             Some(format!("the certificate of {setting} {end}: renew it"))
-        })
+        });
+        ends.chain(self.0.iter().filter_map(|certificates| certificates.failure()).map(no_start))
     }
 
     /// Adds their ends to the page of `/metrics`.
@@ -152,15 +171,19 @@ impl Watched {
     }
 }
 
-/// Gives back why it failed; what was `said` before is not said again.
-fn reload(certificates: &dyn Renewed, said: Option<&str>) -> Option<String> {
-    let (setting, failed) = (certificates.files().setting, certificates.read_again().err());
-    match failed.as_deref() {
-        None => tracing::info!(setting, "new certificates are in force for new connections"),
-        Some(why) if said != Some(why) => tracing::error!("the certificates before stay in force: {why}"),
-        Some(_) => {}
+fn reload(certificates: &dyn Renewed) {
+    match certificates.read_again() {
+        Ok(()) => say_renewed(certificates),
+        Err(why) => tracing::error!("the certificates before stay in force: {why}"),
     }
-    failed
+}
+
+fn say_renewed(certificates: &dyn Renewed) {
+    tracing::info!(setting = certificates.files().setting, "new certificates are in force for new connections");
+}
+
+fn no_start(why: String) -> String {
+    format!("it could not start again: {why}")
 }
 
 impl Files {
@@ -174,9 +197,9 @@ impl Files {
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|e| format!("cannot read a private key from {}: {e}", self.key.display()))?;
         let roots = self.ca.as_deref().map(roots).transpose()?;
-        let validity = chain.iter().filter_map(|one| Validity::of(one).ok()).min_by_key(|of| of.until_s);
-        let made = make(self, Contents { chain, key, roots })?;
-        Ok((Arc::new(made), validity.ok_or_else(|| format!("{} does not say when it ends", self.cert.display()))?))
+        let validity =
+            Validity::of(&chain[0]).map_err(|_| format!("{} has no usable certificate", self.cert.display()))?;
+        Ok((Arc::new(make(self, Contents { chain, key, roots })?), validity))
     }
 
     /// When each file was last changed; a file that is away has no time.

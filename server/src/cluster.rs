@@ -28,6 +28,7 @@ pub(crate) use self::grow::grow;
 pub(crate) use self::same_tier::watch as watch_tiers;
 use crate::listen_address::bind;
 use crate::peers::Peers;
+use crate::peers::certified::Certified;
 use crate::peers::change::Change;
 use crate::peers::clocks::Clocks;
 use crate::peers::compression::PeerCompression;
@@ -126,7 +127,7 @@ impl Part {
             directory = regroup_directory(config, groups_count).map_err(|error| error.to_string())?;
             config.groups_count = Some(directory.placement.groups_count);
         }
-        if membership.member(me).is_none() {
+        let Some(member) = membership.member(me) else {
             return Err(format!(
                 "{} has node {}, and its cluster has none of that name. Either the node was taken out of it (`millrace cluster remove`): then it \
                  can come back only with a new directory. Or the directory was made anew, and what the node had promised is gone: put the old \
@@ -134,7 +135,8 @@ impl Part {
                 settings.data.display(),
                 NodeId(me.0)
             ));
-        }
+        };
+        Certified::must_name(&member.address)?;
         if config.accept_data_loss {
             return Err("a node of a cluster has promised the others to lose nothing, so --accept-data-loss is not for it. They have all that was \
                         acknowledged: start a new node with an empty directory in its place, and run `millrace cluster replace`"

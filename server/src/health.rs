@@ -14,7 +14,7 @@ use crate::{clock, fill};
 pub(crate) struct Health {
     shards: ShardsShown,
     tier: Arc<Trouble>,
-    certificates: Watched,
+    pub(crate) certificates: Watched,
 }
 
 impl Health {

@@ -71,12 +71,7 @@ impl Peers {
     /// # Errors
     /// When it is not there, or another one is.
     pub(crate) async fn reach(&self, node: &Member) -> io::Result<Channel> {
-        let Member { address, key, .. } = node;
-        let (stream, who) = channel::open(address, Some(&self.identity)).await?;
-        if who != *key {
-            return Err(io::Error::other(format!("at {address} is another node, or somebody between")));
-        }
-        Ok(stream)
+        channel::open_to(&node.address, node.key, Some(&self.identity)).await
     }
 
     /// Another node tells its lives. Returns one that it has forgotten, if there is any.

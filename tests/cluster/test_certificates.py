@@ -104,10 +104,11 @@ def test_certificates_and_their_authority_are_renewed_while_nodes_run(tmp_path):
     with cluster:
         first = cluster.nodes[0]
         assert "the certificate of peer-cert expires within 48 h" in cluster.command("status", first.peer).stdout
-        new.issue(first.host)
-        first.process.send_signal(signal.SIGHUP)
-        soon(lambda: "stay in force: other nodes would refuse" in first.log_end())
-        assert days_left() == [2, 2, 2]
+        for flawed, why in ((new.issue, "UnknownIssuer"), (lambda host: old.issue(host, named="10.0.0.1"), "not valid for name")):
+            flawed(first.host)
+            first.process.send_signal(signal.SIGHUP)
+            soon(lambda: why in cluster.command("status", first.peer).stdout)
+            assert days_left() == [2, 2, 2]
 
         new.trust()
         for host in ["127.0.0.1", *(node.host for node in cluster.nodes)]:
@@ -115,9 +116,27 @@ def test_certificates_and_their_authority_are_renewed_while_nodes_run(tmp_path):
         soon(lambda: days_left() == [90, 90, 90])
         restart(cluster, first)
 
-        new.issue(first.host, named="10.0.0.1")
-        soon(lambda: "is not taken" in cluster.command("status", first.peer).stderr)
-        soon(lambda: "links to another node could not be opened again" in cluster.nodes[1].log_end())
+
+def test_a_node_whose_certificate_has_expired_is_not_taken_for_lost(tmp_path):
+    ours = Authority(tmp_path, "ours")
+    cluster = Cluster(tmp_path, arguments=ARGUMENTS)
+    cluster.shown = ours.issue("127.0.0.1") + ours.trust()
+    for node in cluster.nodes:
+        node.arguments += ours.issue(node.host) + ours.trust()
+    with cluster:
+        first, _, late = cluster.nodes
+        ours.issue(late.host, days=6 / 86400)
+        soon(lambda: "cannot be asked, and may well serve" in cluster.command("status", first.peer).stdout)
+        assert b"peer-cert has expired" in raw_http.request(late.target, "GET", "/health").body
+        soon(lambda: "links to another node could not be opened again" in first.log_end())
+
+        new = cluster.node(4)
+        cluster.nodes.append(new)
+        new.arguments += ours.issue(new.host)
+        cluster.spawn_new(new)
+        assert "may be running" in cluster.command("replace", "--data", first.data, late.peer, new.peer).stderr
+        ours.issue(late.host)
+        soon(lambda: cluster.command("status", first.peer).returncode == 0)
 
 
 @pytest.mark.parametrize("flaw", [{"days": -1}, {"uses": [SERVERS]}, {"uses": [CLIENTS]}])

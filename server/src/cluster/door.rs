@@ -125,6 +125,7 @@ impl PeerDoor {
             }
             Hello::BeginAgain => {
                 let asked = self.of_cluster(caller).and_then(|()| {
+                    self.health.certificates.would_start()?;
                     tracing::info!("another node of the cluster asks this one to begin again");
                     process::end_to_begin_again().map_err(|error| error.to_string())
                 });

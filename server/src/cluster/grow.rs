@@ -68,7 +68,7 @@ fn finish(door: &PeerDoor) {
 
 async fn give_vote(door: &PeerDoor, node: &Member) -> Result<(), String> {
     let (me, membership) = (&door.peers.identity, &door.peers.membership);
-    ask(&node.address, me, &Hello::Change { membership: (**membership).clone() }).await?;
+    ask(node, me, &Hello::Change { membership: (**membership).clone() }).await?;
     begin_again(node, me, membership).await
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
     if !is_undone {
         can_do_without(&cluster, node.id).await?;
     }
-    ask(&node.address, &me, &Hello::Rest { is_resting: !is_undone }).await?;
+    ask(node, &me, &Hello::Rest { is_resting: !is_undone }).await?;
     if is_undone {
         return Ok(format!("node {} leads again what its clients ask it for, and its part of the rest", node.id));
     }
@@ -103,7 +103,7 @@ pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> Result<S
         let leader = leaders(&look_at(&cluster.nodes).await, groups_count).get(&group).copied();
         // The node that leads it by now is asked as well: it may have led it before, and has to keep it.
         let asked = match leader.and_then(|leader| cluster.member(leader.into())) {
-            Some(leader) => ask(&leader.address, &me, &Hello::Move { group, to: to.id }).await,
+            Some(leader) => ask(leader, &me, &Hello::Move { group, to: to.id }).await,
             None => Err(format!("group {group} has no leader now")),
         };
         if leader == Some(to.id) && asked.is_ok() {

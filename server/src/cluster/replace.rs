@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::same_tier::have_one_tier;
-use super::seat::{Seat, found_at, hear_from, join, who};
+use super::seat::{Seat, Unheard, found_at, hear_from, is_up, join};
 use crate::peers::channel;
 use crate::peers::handshake::{About, Hello, Welcome, hear, say};
 use crate::peers::identity::Identity;
@@ -30,7 +30,7 @@ pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), s
         catch_up(others.iter().copied(), &me, &now).await?;
     }
     for node in &others {
-        let about = who(&node.address).await.map_err(all_take_part)?;
+        let about = hear_from(node).await.map_err(all_take_part)?;
         have_one_tier([&about, &successor])?;
         if about.mute_count > 0 && next.has_vote(node) && successor.cluster.is_none() {
             return Err(format!(
@@ -82,13 +82,13 @@ async fn changed(now: &Membership, lost: &str, successor: &About, seat: &Seat) -
 }
 
 async fn is_lost(node: &Member) -> Result<(), String> {
-    match hear_from(node).await {
-        Ok(_) => Err(format!(
+    if is_up(node).await? {
+        return Err(format!(
             "node {} answers. Stop it first, and never start it again: it is not missed only then",
             node.id
-        )),
-        Err(_) => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// The nodes that are lost beside `lost`, and take no part in what becomes of that one. As long as neither comes back, and most of those with a vote are
@@ -110,7 +110,8 @@ pub(super) async fn lost_as_well(now: &Membership, lost: &str, also_lost: &[Stri
     Ok(gone)
 }
 
-fn all_take_part(why: String) -> String {
+fn all_take_part(unheard: Unheard) -> String {
+    let Unheard::Away(why) = unheard else { return unheard.into() };
     format!(
         "all nodes that are left have to take part: {why}. If it is lost, take it out first: `millrace cluster replace`, or `remove`. If several are \
          lost, name the others there with `--also-lost`"
@@ -171,9 +172,9 @@ fn is_named(node: &Member, name: &str) -> bool {
 }
 
 /// Asks a node for something as one of its own.
-pub(super) async fn ask(address: &str, me: &Identity, hello: &Hello) -> Result<(), String> {
+pub(super) async fn ask(Member { address, key, .. }: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
     let asked = async {
-        let (mut stream, _) = channel::open(address, Some(me)).await?;
+        let mut stream = channel::open_to(address, *key, Some(me)).await?;
         say(&mut stream, hello).await?;
         hear(&mut stream).await
     };
@@ -194,7 +195,7 @@ pub(super) async fn record<'a>(
     next: &Membership,
 ) -> Result<(), String> {
     for node in nodes {
-        ask(&node.address, me, &Hello::Change { membership: next.clone() }).await?;
+        ask(node, me, &Hello::Change { membership: next.clone() }).await?;
     }
     Ok(())
 }
@@ -203,11 +204,11 @@ pub(super) async fn record<'a>(
 pub(super) async fn begin_again(node: &Member, me: &Identity, next: &Membership) -> Result<(), String> {
     let is_so = |about: &About| about.cluster.as_ref() == Some(next);
     let knows_all = |about: &About| about.leaders.len() == about.groups_count as usize + 1;
-    if !who(&node.address).await.is_ok_and(|about| is_so(&about)) {
-        ask(&node.address, me, &Hello::BeginAgain).await?;
+    if !hear_from(node).await.is_ok_and(|about| is_so(&about)) {
+        ask(node, me, &Hello::BeginAgain).await?;
     }
     let begun = Instant::now();
-    while !who(&node.address).await.is_ok_and(|about| is_so(&about) && knows_all(&about)) {
+    while !hear_from(node).await.is_ok_and(|about| is_so(&about) && knows_all(&about)) {
         if begun.elapsed() > BEGIN_TIME_MAX {
             return Err(format!(
                 "node {} at {} has not come back since it was asked to begin again: see its log, start it, and say the same once more",

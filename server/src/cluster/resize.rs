@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::door::LAG_MAX;
 use super::replace::{SILENCE_MAX, ask, begin_again, catch_up, lost_as_well, member_of, named, record};
 use super::same_tier::have_one_tier;
-use super::seat::{Seat, found_at, hear_from, join};
+use super::seat::{Seat, found_at, is_up, join};
 use super::seen::{Seen, leaders, look_at};
 use crate::peers::handshake::{About, Hello};
 use crate::peers::identity::Identity;
@@ -91,20 +91,20 @@ pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
         ));
     }
     let next = cluster.without(going.id);
-    let is_up = hear_from(going).await.is_ok();
+    let is_up = is_up(going).await?;
     // A node that goes may still count on a majority of the nodes before the last change.
     let here = || cluster.nodes.iter().filter(is_left).filter(|node| is_up || node.id != going.id);
     catch_up(here(), &me, &cluster).await?;
     if is_up {
         // Those that stay have to lead all groups.
-        ask(&going.address, &me, &Hello::Rest { is_resting: true }).await?;
+        ask(going, &me, &Hello::Rest { is_resting: true }).await?;
     }
     let staying: Vec<Member> = next.nodes.iter().filter(is_left).cloned().collect();
     wait_until_it_serves(&cluster, &staying, false).await?;
     record(here(), &me, &next).await?;
     if is_up {
         // It finds that it is none of them.
-        ask(&going.address, &me, &Hello::BeginAgain).await?;
+        ask(going, &me, &Hello::BeginAgain).await?;
     }
     put_in_force(&next, &staying, &me).await?;
     Ok(format!("node {} is none of the cluster any more: {}", going.id, bears(&next)))

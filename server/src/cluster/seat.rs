@@ -45,6 +45,21 @@ impl Seat {
     }
 }
 
+/// Why a node has not said who it is. The texts are for the operator.
+#[derive(Debug)]
+pub(super) enum Unheard {
+    /// Nobody is there, or another one.
+    Away(String),
+    /// Certificates are in the way. It may well vote and lead, by links that were opened before.
+    Refused(String),
+}
+
+impl From<Unheard> for String {
+    fn from((Unheard::Away(why) | Unheard::Refused(why)): Unheard) -> Self {
+        why
+    }
+}
+
 /// Asks a node, whoever it is; gives back whose key is at the other end.
 async fn ask(address: &str, hello: &Hello) -> io::Result<(Welcome, Fingerprint)> {
     let (mut stream, who) = channel::open(address, None).await?;
@@ -55,16 +70,17 @@ async fn ask(address: &str, hello: &Hello) -> io::Result<(Welcome, Fingerprint)>
 /// Who is at an address.
 ///
 /// # Errors
-/// When nobody is. The text is for the operator.
-pub(super) async fn who(address: &str) -> Result<About, String> {
+/// When nobody says so.
+pub(super) async fn who(address: &str) -> Result<About, Unheard> {
+    let away = |why| Err(Unheard::Away(why));
     if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-        return Err(format!("`{address}` has no port: say it as its --peer-listen does, like {address}:7070"));
+        return away(format!("`{address}` has no port: say it as its --peer-listen does, like {address}:7070"));
     }
     match ask(address, &Hello::Who).await {
         Ok((Welcome::Node(about), key)) if about.key == key => Ok(*about),
-        Ok(_) => Err(format!("{address} does not say who it is")),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error.to_string()),
-        Err(error) => Err(format!(
+        Ok(_) => away(format!("{address} does not say who it is")),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unheard::Refused(error.to_string())),
+        Err(error) => away(format!(
             "no node answers at {address}: {error}. It has to run with --peer-listen, and this is not the address for clients"
         )),
     }
@@ -73,13 +89,25 @@ pub(super) async fn who(address: &str) -> Result<About, String> {
 /// A node of a cluster, where the cluster knows it.
 ///
 /// # Errors
-/// When nobody answers there, or another: then this one is lost. The text is for the operator.
-pub(super) async fn hear_from(member: &Member) -> Result<About, String> {
+/// When nobody answers there, or another.
+pub(super) async fn hear_from(member: &Member) -> Result<About, Unheard> {
     let about = who(&member.address).await?;
-    if about.id == member.id {
+    if (about.id, about.key) == (member.id, member.key) {
         Ok(about)
     } else {
-        Err(format!("at {} is another node than {}", member.address, member.id))
+        Err(Unheard::Away(format!("at {} is another node than {}", member.address, member.id)))
+    }
+}
+
+/// Whether a node runs.
+///
+/// # Errors
+/// When that cannot be found out. The text is for the operator.
+pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
+    match hear_from(member).await {
+        Ok(_) => Ok(true),
+        Err(Unheard::Away(_)) => Ok(false),
+        Err(Unheard::Refused(why)) => Err(format!("node {} may be running: {why}", member.id)),
     }
 }
 
@@ -89,17 +117,18 @@ pub(super) async fn hear_from(member: &Member) -> Result<About, String> {
 /// When it answers where the others look for it. The text is for the operator.
 pub(super) fn be_the_only(me: &Member, data: &Path) -> Result<(), String> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
-    let found = runtime.block_on(async { tokio::time::timeout(LOOK_TIME_MAX, hear_from(me)).await });
+    let found = runtime.block_on(async { tokio::time::timeout(LOOK_TIME_MAX, is_up(me)).await });
     // It may still be looking for the name.
     runtime.shutdown_background();
     match found {
-        Ok(Ok(_)) => Err(format!(
+        Ok(Ok(true)) => Err(format!(
             "node {} runs already, at {}. {} is its directory, or a copy of that: only one process may ever use either. Stop the other one first",
             me.id,
             me.address,
             data.display()
         )),
-        Ok(Err(_)) | Err(_) => Ok(()),
+        Ok(Err(why)) => Err(why),
+        Ok(Ok(false)) | Err(_) => Ok(()),
     }
 }
 
@@ -131,10 +160,7 @@ pub(super) async fn found_at(Seat { code, address }: &Seat) -> Result<About, Str
 pub(super) async fn join(seat: &Seat, about: &About, membership: &Membership) -> Result<(), String> {
     let Seat { code, address } = seat;
     let joined = async {
-        let (mut stream, who) = channel::open(address, None).await?;
-        if who != about.key {
-            return Err(io::Error::other("another node answers"));
-        }
+        let mut stream = channel::open_to(address, about.key, None).await?;
         let code = code.map(|code| code.to_string());
         say(&mut stream, &Hello::Join { membership: membership.clone(), code }).await?;
         hear(&mut stream).await

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::seat::hear_from;
+use super::seat::{Unheard, hear_from};
 use crate::peers::handshake::About;
 use crate::peers::membership::{Member, Membership, NodeId};
 
@@ -10,12 +10,14 @@ use crate::peers::membership::{Member, Membership, NodeId};
 pub(super) struct Seen<'a> {
     pub(super) member: &'a Member,
     pub(super) about: Option<About>,
+    /// See [`Unheard::Refused`].
+    pub(super) refusal: Option<String>,
 }
 
 impl Seen<'_> {
     /// What somebody should look at there.
     pub(super) fn conditions(&self) -> &[String] {
-        self.about.as_ref().map_or(&[], |about| &about.conditions)
+        self.about.as_ref().map_or(self.refusal.as_slice(), |about| &about.conditions)
     }
 
     /// Whether this is in force there, and not only recorded.
@@ -28,7 +30,12 @@ impl Seen<'_> {
 pub(super) async fn look_at(nodes: &[Member]) -> Vec<Seen<'_>> {
     let mut seen = Vec::new();
     for member in nodes {
-        seen.push(Seen { member, about: hear_from(member).await.ok() });
+        let (about, refusal) = match hear_from(member).await {
+            Ok(about) => (Some(about), None),
+            Err(Unheard::Away(_)) => (None, None),
+            Err(Unheard::Refused(why)) => (None, Some(why)),
+        };
+        seen.push(Seen { member, about, refusal });
     }
     seen
 }

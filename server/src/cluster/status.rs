@@ -98,6 +98,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
     let difference = difference(abouts());
     let has_conditions = difference.is_some() || seen.iter().any(|node| !node.conditions().is_empty());
     let verdict = match (up == nodes, agreed.len() == groups) {
+        _ if seen.iter().any(|node| node.refusal.is_some()) => "a node cannot be asked, and may well serve".to_owned(),
         _ if 2 * strays.len() > nodes => {
             format!("node {} is part of another cluster than most of these: ask one of them", about.id)
         }
@@ -195,12 +196,13 @@ fn table(
     let zone_of =
         |zone: &str| if zones_width == 0 { String::new() } else { format!("{zone:0$}  ", zones_width.max(4)) };
     let _ = writeln!(out, "{:16}  {:width$}  {}{:8}  leads", "node", "address", zone_of("zone"), "version");
-    for Seen { member, about } in seen {
+    for Seen { member, about, refusal } in seen {
         let leads = leaders.values().filter(|leader| **leader == member.id).count();
         let (version, leads) = match about {
             Some(About { version, mute_count: 1.., .. }) => (version.as_str(), "gets what it lacks".to_owned()),
             Some(about) if about.is_resting => (about.version.as_str(), format!("{leads} groups, and shall lead none")),
             Some(about) => (about.version.as_str(), format!("{leads} groups")),
+            None if refusal.is_some() => ("-", "cannot be asked".to_owned()),
             None => ("-", "does not answer".to_owned()),
         };
         let zone = zone_of(&zone(about));
@@ -226,11 +228,12 @@ fn json(
     (groups_count, groups): (usize, &[Group]),
     verdict: &str,
 ) -> String {
-    let node = |Seen { member, about }: &Seen<'_>| {
+    let node = |Seen { member, about, refusal }: &Seen<'_>| {
         serde_json::json!({
             "id": member.id,
             "address": member.address,
             "is_up": about.is_some(),
+            "refusal": refusal,
             "zone": about.as_ref().map(|about| &about.zone),
             "lacks_groups": about.as_ref().map(|about| about.mute_count),
             "lag_entries": about.as_ref().and_then(|about| about.lag_entries),

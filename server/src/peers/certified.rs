@@ -3,6 +3,7 @@
 //!
 //! They are those of the whole process, a server or a command: no connection can be made around them.
 
+use std::error::Error;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -10,15 +11,17 @@ use std::sync::{Arc, OnceLock};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::SignatureScheme;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
+use tokio_rustls::rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use super::identity::{Fingerprint, Identity};
-use crate::certificates::{Certificates, Contents, Files, named};
+use super::identity::{Fingerprint, Identity, SERVER_NAME};
+use crate::certificates::{Certificates, Contents, Files, Renewed as _, named};
 
 /// What this end shows, and what it asks of the other.
 pub(crate) struct Certified {
@@ -52,18 +55,33 @@ impl Certified {
         Ok(Some(certificates))
     }
 
+    /// The others look for this node at an address: from now on its certificate has to be for that.
+    ///
+    /// # Errors
+    /// When it is not. The text is for the operator.
+    pub(crate) fn must_name(address: &str) -> Result<(), String> {
+        OWN_NAME.get_or_init(|| name_in(address));
+        OF_PROCESS.get().map_or(Ok(()), |certificates| certificates.read_again())
+    }
+
     /// For the next connection.
     pub(super) fn in_force() -> Option<Arc<Self>> {
         OF_PROCESS.get().map(|certificates| certificates.in_force())
     }
 
     fn of(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Self, String> {
-        let authority = roots.map(|roots| Authority::that_takes(&chain, roots)).transpose().map_err(|why| {
+        let refused = |why: Box<dyn Error>| {
             format!(
-                "other nodes would refuse the certificate in {}: {why}. It has to be signed by one in peer-ca, for servers and clients, and be valid now",
+                "other nodes would refuse the certificate in {}: {why}. It has to be valid now, signed by one in peer-ca, for servers and \
+                 clients, and for the address of this node",
                 files.cert.display()
             )
-        })?;
+        };
+        if let Some(name) = OWN_NAME.get() {
+            let named = ParsedCertificate::try_from(&chain[0]).and_then(|own| verify_server_name(&own, name));
+            named.map_err(|why| refused(why.into()))?;
+        }
+        let authority = roots.map(|roots| Authority::that_takes(&chain, roots)).transpose().map_err(refused)?;
         let shown = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|why| files.mismatch(why))?;
         Ok(Self { shown: Arc::new(shown.into()), authority })
     }
@@ -71,7 +89,7 @@ impl Certified {
 
 impl Authority {
     /// Links stay open for months: a bad certificate would else be found out when one has broken.
-    fn that_takes(chain: &[CertificateDer<'_>], roots: Arc<RootCertStore>) -> Result<Self, Box<dyn std::error::Error>> {
+    fn that_takes(chain: &[CertificateDer<'_>], roots: Arc<RootCertStore>) -> Result<Self, Box<dyn Error>> {
         let (provider, now) = (Arc::new(ring::default_provider()), UnixTime::now());
         let (own, between) = chain.split_first().expect("a chain is not empty");
         let algorithms = provider.signature_verification_algorithms.all;
@@ -87,6 +105,12 @@ impl Authority {
         of_clients.verify_client_cert(own, between, now)?;
         Ok(Self { of_servers: WebPkiServerVerifier::builder_with_provider(roots, provider).build()?, of_clients })
     }
+}
+
+/// What the certificate of whoever is at an address has to be for.
+pub(super) fn name_in(address: &str) -> ServerName<'static> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).or_else(|_| SERVER_NAME.try_into()).expect("a name")
 }
 
 /// A node's word that this end of a connection is its own: `signature_bytes u8 | signature | its certificate`.
@@ -109,6 +133,7 @@ pub(super) fn voucher(word: &[u8], binding: &Binding) -> Option<Fingerprint> {
 }
 
 static OF_PROCESS: OnceLock<Arc<Certificates<Certified>>> = OnceLock::new();
+static OWN_NAME: OnceLock<ServerName<'static>> = OnceLock::new();
 
 #[cfg(test)]
 mod tests {

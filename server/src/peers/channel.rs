@@ -21,9 +21,9 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::certified::{Binding, Certified, vouch, voucher};
+use super::certified::{Binding, Certified, name_in, vouch, voucher};
 use super::frame::{self, SILENCE_MAX};
-use super::identity::{Fingerprint, Identity, SERVER_NAME};
+use super::identity::{Fingerprint, Identity};
 
 /// Both directions of a connection, encrypted or not.
 pub(crate) type Channel = Box<dyn Duplex>;
@@ -70,6 +70,18 @@ pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Ch
     };
     let (stream, who) = in_time(opening).await.map_err(|error| explain(address, error))?;
     Ok((Box::new(stream), who))
+}
+
+/// The same to the node with this key.
+///
+/// # Errors
+/// When another one is there, too.
+pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
+    let (stream, who) = open(address, me).await?;
+    if who != key {
+        return Err(io::Error::other(format!("at {address} is another node, or somebody between")));
+    }
+    Ok(stream)
 }
 
 /// Takes in a connection, whichever kind its first bytes are of.
@@ -132,12 +144,6 @@ impl Shown {
             .map(Some)
             .ok_or_else(|| io::Error::other("it lacks the key of the node that it poses as"))
     }
-}
-
-/// What a certificate of the operator's has to be for.
-fn name_in(address: &str) -> ServerName<'static> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    ServerName::try_from(host.to_owned()).or_else(|_| SERVER_NAME.try_into()).expect("a name")
 }
 
 /// Says what to do where certificates are in the way.
