@@ -384,6 +384,12 @@ impl Space {
         self.exist_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
     }
 
+    /// Bytes of those that it has not, and would get.
+    #[must_use]
+    pub fn unmade_spare_bytes(&self) -> u64 {
+        if self.cannot_make() { 0 } else { SPARE_SEGMENTS * self.geometry.segment_bytes - self.spare_bytes() }
+    }
+
     /// The next segment to prepare, if one is wanted and can be had.
     pub fn prepare(&mut self, now_us: u64) -> Option<Prepare> {
         self.retry_at_us = self.retry_at_us.filter(|at| now_us < *at);

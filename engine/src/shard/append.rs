@@ -25,6 +25,8 @@ pub(crate) enum Purpose {
     Change,
     /// Frames of other replicas, which a leader has had room for. What they leave is for votes.
     Following,
+    /// Those of them that no quorum takes without this replica. They may have half a spare segment.
+    Needed,
     /// Frames that are moved so that the segments they lie in come free.
     Moving,
     /// Trims, deletions, revocations: they end.
@@ -37,6 +39,7 @@ impl Purpose {
             Self::Data => RESERVE_BYTES + moving_bytes(segment_bytes),
             Self::Change => LAST_BYTES + moving_bytes(segment_bytes),
             Self::Following | Self::Moving => LAST_BYTES,
+            Self::Needed => moving_bytes(segment_bytes) - segment_bytes / 2,
             Self::Room => 0,
         }
     }

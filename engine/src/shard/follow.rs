@@ -415,7 +415,7 @@ impl Shard {
     /// Sends what other replicas are to be told, with the frames that belong to it.
     pub(crate) fn send_peers(&mut self, now: Now, effects: &mut Effects) {
         while let Some((group, to, message)) = self.peers.outbox.pop_front() {
-            let Some(message) = self.fit_to_room(group, to, message) else { continue };
+            let Some(message) = self.fit_to_room(now, group, to, message) else { continue };
             let committed = self.state.groups[group].committed;
             if let Some(message) = self.peers.behind.hold(to, group, message, committed) {
                 self.send_peer(to, group, message, effects);
@@ -428,7 +428,7 @@ impl Shard {
             if groups[group].replica.term() != message.term {
                 continue;
             }
-            let Some(message) = self.fit_to_room(group, to, message) else { continue };
+            let Some(message) = self.fit_to_room(now, group, to, message) else { continue };
             if let Some(last) = self.send_peer(to, group, message, effects) {
                 self.peers.behind.sent(now, to, group, last);
             }

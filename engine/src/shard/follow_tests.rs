@@ -232,6 +232,30 @@ fn a_leader_with_room_refuses_what_no_quorum_has_room_for_and_takes_the_trim() {
 }
 
 #[test]
+fn a_full_replica_takes_the_deletion_when_the_one_with_room_is_lost() {
+    let mut pair = Pair::unequal(&[]);
+    let body = vec![7; 900_000];
+    let append = || Op::Append(append_op("s", batch(&[&body])));
+    while pair.0[1].shard.has_log_to_follow(0) {
+        assert!(matches!(pair.ask(append()), Some(Reply::Appended(_))));
+        for at in 0..pair.0[0].shard.state.groups.len() {
+            let group = &pair.0[0].shard.state.groups[at];
+            let has_all =
+                Message { index: group.applied_index, ..Message::new(MessageKind::Appended, group.applied_term) };
+            let (group, message) = (group.id, PeerMessage::Consensus(has_all));
+            pair.0[0].step(Event::Peer { from: ReplicaId(3), group, message, frames: Vec::new().into() });
+        }
+    }
+    let under_way = [(); 2].map(|()| pair.0[0].send(append()));
+    pair.pass(30);
+    assert!(under_way.iter().all(|token| matches!(pair.0[0].replies.get(token), Some(Reply::Appended(_)))));
+    assert!(matches!(pair.ask(append()), Some(Reply::Failed(_))), "the rest is for what makes room");
+    assert!(matches!(pair.ask(Op::DeleteStream { target: target("s") }), Some(Reply::Done)));
+    pair.pass(100);
+    assert!(matches!(pair.ask(Op::Append(append_op("t", batch(&[&body])))), Some(Reply::Appended(_))));
+}
+
+#[test]
 fn a_replica_without_room_hears_of_the_deletion_that_makes_some() {
     let mut pair = Pair::unequal(&[2, 3]);
     pair.fill();
@@ -275,6 +299,8 @@ fn nobody_waits_for_ever_for_a_quorum_that_is_gone() {
     leader.pass(7_000);
     let reply = leader.replies.remove(&waits);
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::Unheard)))), "{reply:?}");
+    // So only it has the entry, and wins.
+    leader.to_peers.clear();
     pair.pass(20);
     assert_eq!(pair.read_to(1), b"0");
     assert!(pair.0[0].replies.is_empty(), "nobody is answered twice");

@@ -3,7 +3,7 @@
 //!
 //! - a replica says with each answer to its leader what it has no room for;
 //! - a leader refuses what no quorum has room for, so that there is room for the trim (the ADR says when there is not);
-//! - a replica takes no frames into the last of its log, so that it can vote;
+//! - a replica takes no frames into the last of its log, so that it can vote, but for those that wait for it alone;
 //! - one that stays behind for that is told to copy the group, which tells it what is gone without any log.
 
 use std::collections::BTreeMap;
@@ -14,6 +14,7 @@ use crate::event::Now;
 use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::append::Purpose;
+use crate::shard::group::Group;
 use crate::shard::handover::LAG_MAX;
 
 /// What a log has no room for; each includes those before it. On the wire in [`Message::commit_term`].
@@ -46,7 +47,7 @@ impl Shortages {
         match purpose {
             Purpose::Data => self.of_quorum < Shortage::Data,
             Purpose::Change => self.of_quorum < Shortage::Changes,
-            Purpose::Following | Purpose::Moving | Purpose::Room => true,
+            Purpose::Following | Purpose::Needed | Purpose::Moving | Purpose::Room => true,
         }
     }
 
@@ -62,12 +63,18 @@ impl Shard {
         planted!(self.has_log(room, Purpose::Following), LogFollowedToItsEnd => true)
     }
 
+    fn has_log_in_need(&self, waiting_bytes: u64) -> bool {
+        let room = self.space.room_bytes(self.writer.end()) + self.space.unmade_spare_bytes();
+        self.has_log(room.saturating_sub(waiting_bytes), Purpose::Needed)
+    }
+
     /// Leaves out the entries of a leader from the first on that there is no room for, as if he had sent no more.
     pub(crate) fn cut_to_room(&self, message: &mut Message) {
         let mut waiting_bytes = self.peers.followed_bytes;
+        let is_needed = message.commit_term == NEEDED;
         let taken = message.entries.iter().take_while(|head| {
             let Some(descriptor) = head.descriptor else { return true };
-            let has_room = self.has_log_to_follow(waiting_bytes);
+            let has_room = self.has_log_to_follow(waiting_bytes) || (is_needed && self.has_log_in_need(waiting_bytes));
             waiting_bytes += u64::from(descriptor.frames_bytes);
             has_room
         });
@@ -76,12 +83,18 @@ impl Shard {
 
     /// Makes a message fit for its way: an answer says what this log is short of, and no frames go where there is no room for them. `None` when
     /// nothing is left of it.
-    pub(crate) fn fit_to_room(&self, group: usize, to: ReplicaId, mut message: Message) -> Option<Message> {
+    pub(crate) fn fit_to_room(&self, now: Now, group: usize, to: ReplicaId, mut message: Message) -> Option<Message> {
         if is_answer(&message) {
             message.commit_term = self.shortage() as u64;
         } else if self.peers.shortages.of(group, to) == Shortage::Frames
             && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
         {
+            // Who lacks what is committed may lack any amount of it.
+            if message.index >= self.state.groups[group].committed
+                && self.shortage_of_quorum(now, group) == Shortage::Frames
+            {
+                return Some(Message { commit_term: NEEDED, ..message });
+            }
             message.entries.truncate(first);
             return (first > 0).then_some(message);
         }
@@ -146,6 +159,11 @@ impl Shard {
         let is_there = |id: &ReplicaId| self.peers.handover.is_there(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
         let worst = voters.voting().map(told).max().unwrap_or_default();
+        let Group { log, committed, .. } = &self.state.groups[group];
+        if log.submitted_us(committed + 1).is_some_and(|since_us| now.mono_us >= since_us + STALLS_US) {
+            // Whoever seems to have room does not take it: he copies the group, or has no say.
+            return worst;
+        }
         // What is taken meanwhile adds up, leader after leader: not once the room for the trim is being used.
         let lags_us = if worst == Shortage::Changes { 0 } else { LAGS_US };
         let keeps_up =
@@ -161,6 +179,10 @@ const fn is_answer(message: &Message) -> bool {
     matches!(message.kind, MessageKind::Appended | MessageKind::Heard)
 }
 
+/// In [`Message::commit_term`] of entries: see [`Purpose::Needed`].
+const NEEDED: u64 = 1;
+/// An entry that is not committed after so long waits for somebody.
+const STALLS_US: u64 = 1_000_000;
 /// A log that has no room for less long may be about to have some again.
 const COPIES_AFTER_US: u64 = 2_000_000;
 /// To a new leader everybody is far behind until he has answered.
