@@ -334,6 +334,21 @@ fn promises_commit_nothing_that_is_written_with_them() {
 
 /// A leader whose disk is slow waits for the others only.
 #[test]
+fn entries_are_remembered_while_somebody_lacks_them() {
+    let mut cluster = Cluster::new(1, 3);
+    cluster.has_faults = false;
+    let kept_after = |cluster: &mut Cluster, entries_count| {
+        while cluster.agreed.len() < entries_count {
+            cluster.step();
+        }
+        [0, 1].map(|at| cluster.nodes[at].replica.as_ref().expect("it runs").kept_count(entries_count as u64))
+    };
+    assert!(kept_after(&mut cluster, 3000).iter().all(|kept| *kept < 1500));
+    cluster.cut_until_us[2] = u64::MAX;
+    assert!(kept_after(&mut cluster, 6000).iter().all(|kept| *kept > 3000));
+}
+
+#[test]
 fn a_slow_disk_of_the_leader_holds_up_no_commit() {
     let mut cluster = Cluster::new(7, 3);
     cluster.has_faults = false;

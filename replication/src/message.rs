@@ -26,8 +26,11 @@ pub struct Message {
     pub index_term: u64,
     /// The highest index that the sender knows to be committed.
     pub commit: u64,
-    /// The term of that entry, where somebody may learn from it. The consensus has no use for it in [`MessageKind::Appended`] and
-    /// [`MessageKind::Heard`]: there the engine says how short of room the sender's log is, 0 for not at all.
+    /// The term of that entry, where somebody may learn from it. Where the consensus has no use for it, it says something else, or 0:
+    ///
+    /// - [`MessageKind::Appended`], [`MessageKind::Heard`]: how short of room the sender's log is;
+    /// - [`MessageKind::Append`]: 1 asks for the last of that room;
+    /// - [`MessageKind::Beat`]: the last entry that all replicas have.
     pub commit_term: u64,
     /// Of a refusal: where the logs may be the same. Of [`MessageKind::Beat`] and its answer: the number that was given to
     /// [`crate::Replica::confirm`], or 0. Of [`MessageKind::Vote`]: 1 when the leader wants it, so that nobody stays true to it. Of

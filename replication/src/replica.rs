@@ -30,7 +30,7 @@ pub struct Voters {
     pub all: Vec<ReplicaId>,
     /// Those of them that get all there is, and have no vote: they are new, and nobody may wait for them yet.
     pub learners: Vec<ReplicaId>,
-    /// Entries of each group that are remembered behind their end, for those who are behind. What they lack beyond is copied.
+    /// Entries of each group that are remembered behind their end at most, for those who are behind. What they lack beyond is copied.
     pub entries_kept: usize,
     /// This node has taken the place of one that is lost for good, and begins with nothing. Until it has what that one had promised, its
     /// replicas neither vote nor stand: see [`Replica::is_mute`].
@@ -151,6 +151,8 @@ pub struct Replica {
     lacks: Option<ReplicaId>,
     /// See [`Voters::entries_kept`].
     entries_kept: usize,
+    /// All replicas have the entries up to this one, as the last beat said.
+    everywhere: u64,
     /// See [`Replica::is_mute`].
     is_mute: bool,
     /// See [`Voters::has_lost`]: until it is in a term that forgotten promises are not about.
@@ -250,6 +252,7 @@ impl Replica {
             confirmed: None,
             lacks: None,
             entries_kept,
+            everywhere: 0,
             is_mute: is_newcomer || has_lost,
             amends: has_lost.then(Amends::default),
             is_first,
@@ -403,6 +406,7 @@ impl Replica {
         if kind == MessageKind::Beat {
             // A leader may count on entries that are given up here, since all that they have done is being copied.
             message.commit = message.commit.min(self.last_index());
+            self.everywhere = message.commit_term;
         }
         self.node.step(message.into_raft(from.0, self.node.raft.id)).map_err(|_| Implausible)?;
         if self.is_mute && self.leader() == Some(from) {
@@ -485,7 +489,15 @@ impl Replica {
         // Others may have made it durable first, and the kernel wants to hear of it in its own order.
         let index = index.min(log.persisted).max(log.applied);
         self.node.advance_apply_to(index);
-        self.node.mut_store().truncate_to(index.saturating_sub(self.entries_kept as u64));
+        let kept_count = self.kept_count(index) as u64;
+        self.node.mut_store().truncate_to(index.saturating_sub(kept_count));
+    }
+
+    /// How many entries up to this one are worth remembering: those that some replica lacks, and a few for one that loses the end of its log.
+    #[must_use]
+    pub fn kept_count(&self, index: u64) -> usize {
+        let lacked = usize::try_from(index.saturating_sub(self.everywhere)).unwrap_or(usize::MAX);
+        lacked.saturating_add(self.entries_kept.div_ceil(16)).min(self.entries_kept)
     }
 
     /// Another replica needs the entry with this index, and what that did is not in the log any more: it has to copy the group
@@ -665,7 +677,13 @@ impl Replica {
     }
 
     fn send(&mut self, messages: &[RaftMessage]) {
-        self.sends.extend(messages.iter().map(|message| (ReplicaId(message.to), Message::of_raft(message))));
+        for (to, mut message) in messages.iter().map(|message| (ReplicaId(message.to), Message::of_raft(message))) {
+            if message.kind == MessageKind::Beat {
+                self.everywhere = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
+                message.commit_term = self.everywhere;
+            }
+            self.sends.push_back((to, message));
+        }
     }
 
     /// The kernel draws a timeout by lot whenever it begins anew. Here nothing is random: another one follows from who and when,
@@ -683,9 +701,9 @@ const SOLE: ReplicaId = ReplicaId(1);
 /// Time is counted in these.
 const TICK_US: u64 = 25_000;
 /// Whoever hears of no leader for so long, or up to twice that, stands for election.
-const ELECTION_TICKS: usize = 12;
-/// How often a leader says that it is there, to each of its replicas.
-const BEAT_TICKS: usize = 4;
+const ELECTION_TICKS: usize = 13;
+/// How often a leader says that it is there, to each of its replicas. It is all that an idle node does; a beat may be 200 ms late.
+const BEAT_TICKS: usize = 5;
 /// See [`Voters::entries_kept`]: 80 bytes each. With those on their way they stay below a power of two, at which their ring would double.
 const ENTRIES_KEPT: usize = 16_000;
 /// Elections that nobody here has heard of: more than a cluster holds in a lifetime, and far from the end of the numbers.

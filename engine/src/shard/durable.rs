@@ -109,7 +109,8 @@ impl Shard {
         let (commit, is_sole) = (self.state.groups[group].committed, self.config.voters.is_sole());
         while let Some(entry) = self.state.groups[group].log.take_up_to(commit) {
             if !is_sole {
-                self.state.groups[group].log.keep(&entry, self.config.voters.entries_kept);
+                let of = &mut self.state.groups[group];
+                of.log.keep(&entry, of.replica.kept_count(entry.index));
             }
             self.state.groups[group].advance(entry.index, entry.term);
             let end = Some(entry.index).filter(|_| self.state.groups[group].is_exact());

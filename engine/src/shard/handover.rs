@@ -310,7 +310,7 @@ impl Shard {
     }
 }
 
-/// A node that says nothing for longer may be gone: replicas hear of each other every 100 ms.
+/// A node that says nothing for longer may be gone: replicas hear of each other every 125 ms.
 const SILENCE_US_MAX: u64 = 500_000;
 /// A node that has just come back may go again.
 const STEADY_US: u64 = 3_000_000;

@@ -1,7 +1,7 @@
 //! Where entries lie that are applied here, and that other replicas may lack.
 //!
-//! Each takes the same few bytes, however its frames are strewn among those of other groups: a shard has half a million, and hardly any is asked
-//! for again.
+//! Each takes the same few bytes, however its frames are strewn among those of other groups: while a node is away a shard has up to
+//! half a million.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,14 +34,12 @@ pub(crate) struct Written {
 }
 
 impl Kept {
-    /// Adds the entry with this index, in the place of what was there and behind it. Beyond `entries_max` the first is forgotten.
+    /// Adds the entry with this index, in the place of what was there and behind it. Beyond `entries_max` the first are forgotten.
     pub(crate) fn push(&mut self, index: u64, entry: Written, entries_max: usize) {
         // What lies between was copied, not applied.
         let stays = self.position(index).filter(|stays| *stays <= self.entries.len());
         self.entries.truncate(stays.unwrap_or(0));
-        if self.entries.len() >= entries_max {
-            self.entries.pop_front();
-        }
+        self.entries.drain(..(self.entries.len() + 1).saturating_sub(entries_max.max(1)));
         self.first_index = index - self.entries.len() as u64;
         self.entries.push_back(entry);
     }
