@@ -329,6 +329,11 @@ impl Cluster {
 
     /// Asks one after the other until somebody does it.
     pub(super) fn insist(&mut self, op: &Op) -> Result<Reply, Broken> {
+        self.try_hard(op)?
+    }
+
+    /// The same; the inner error says that nobody has done it, the outer one that a rule was broken meanwhile.
+    pub(super) fn try_hard(&mut self, op: &Op) -> Result<Result<Reply, String>, Broken> {
         let mut refusals = vec![None; self.nodes.len()];
         for attempt in 0..200 {
             let node = attempt % self.nodes.len();
@@ -338,10 +343,10 @@ impl Cluster {
             match self.answers.remove(&token) {
                 None => refusals[node] = None,
                 Some(Reply::Failed(Failure::Unavailable(why))) => refusals[node] = Some(why),
-                Some(reply) => return Ok(reply),
+                Some(reply) => return Ok(Ok(reply)),
             }
         }
-        Err(format!("nobody does {op:?} within ten seconds: {refusals:?}\n{}", self.doing()))
+        Ok(Err(format!("nobody does {op:?} within ten seconds: {refusals:?}\n{}", self.doing())))
     }
 
     pub(super) fn make_basin(&mut self) -> Result<(), Broken> {

@@ -1,10 +1,10 @@
 //! Somebody appends until logs are full, which are of different sizes, and trims it all a while later; then the same with another stream. Where
-//! there is a tier it takes nothing meanwhile. Nobody has to give any node more room for all to be well in the end.
+//! there is a tier it takes nothing meanwhile. Unless a node is lost, nobody has to give any more room for all to be well in the end.
 
 use engine::event::Op;
 
 use super::clients::STREAMS;
-use super::{Broken, Cluster, Who};
+use super::{Broken, Cluster, Node, Who};
 use crate::payload::Part;
 
 /// What that client is at. It looks at no answers: what others are told is judged.
@@ -51,9 +51,34 @@ impl Cluster {
         }
         self.go_on(EBBS_US)?;
         for stream in FLOODED {
-            self.insist(&Op::DeleteStream { target: self.target(stream) })?;
+            let delete = Op::DeleteStream { target: self.target(stream) };
+            if let Err(stall) = self.try_hard(&delete)? {
+                self.give_room(stream).ok_or(stall)?;
+                self.go_on(EBBS_US)?;
+                self.insist(&delete)?;
+            }
         }
         self.go_on(EBBS_US)
+    }
+
+    /// What docs/cluster.md tells an operator who has lost a node, when the group of a stream fits into no majority of the logs there are now: one of
+    /// them gets more. `None` when that is not the case.
+    fn give_room(&mut self, stream: usize) -> Option<()> {
+        let group = self.target(stream).group;
+        let has_no_room = |at: &usize| {
+            let Node { shard: Some(shard), config, .. } = &self.nodes[*at] else { return false };
+            let (stats, lacks) = (shard.stats(), shard.replicas().any(|of| of.group == group && !of.is_exact));
+            // Who lacks nothing that is committed must have gone into a spare segment.
+            stats.segments_count - stats.segments_free_count + u64::from(lacks) > config.segments_max
+        };
+        let without: Vec<_> = (0..self.nodes.len()).filter(has_no_room).collect();
+        let needed =
+            without.get(self.nodes.len() / 2..).filter(|needed| !needed.is_empty() && self.counts.replaced > 0)?;
+        for node in needed {
+            self.nodes[*node].config.segments_max *= 3;
+            self.kill(*node);
+        }
+        Some(())
     }
 }
 
