@@ -24,6 +24,7 @@ use crate::grpc::foreign::Services;
 use crate::health::Health;
 use crate::host;
 use crate::http::Front;
+use crate::http::catch_up::CatchUpRate;
 use crate::http::ledger::Ledger;
 use crate::http::origin::Doorway;
 use crate::http::session::Sessions;
@@ -116,6 +117,7 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     let ledger = Ledger::new(settings.front_bytes_max.as_usize(), Arc::clone(&metrics));
     let services = Rc::new(Services::new().await.map_err(std::io::Error::other)?);
     let front = Rc::new(Front {
+        catch_up_rate: CatchUpRate::new(settings.catch_up_rate.0),
         open_metrics: settings.opens_metrics(),
         doorway: Doorway::new(
             gate.is_required(),

@@ -6,6 +6,7 @@ pub(crate) mod append;
 pub(crate) mod append_session;
 pub(crate) mod append_wire;
 pub(crate) mod bad_head;
+pub(crate) mod catch_up;
 pub(crate) mod control;
 pub(crate) mod cursor;
 pub(crate) mod frames;
@@ -57,6 +58,8 @@ pub(crate) struct Front {
     pub(crate) sessions: Rc<Sessions>,
     /// What tokens, basins and streams may do.
     pub(crate) limits: Limits,
+    /// None without a limit.
+    pub(crate) catch_up_rate: Option<Rc<catch_up::CatchUpRate>>,
     /// Who may come in, and which pages may read answers.
     pub(crate) doorway: Doorway,
 }

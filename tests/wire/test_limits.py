@@ -366,3 +366,19 @@ def test_limits_come_from_the_file_and_are_printed_as_they_are_read(tmp_path):
     assert 'stream-limits = ""' in printed
     config.write_text(printed)
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0
+
+
+def test_sessions_catch_up_no_faster_than_the_rate_and_then_follow(tmp_path):
+    with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "4MiB"]) as server:
+        stream = raw_http.Account(server.target).create_basin().create_stream()
+        for _ in range(12):
+            assert stream.append("x" * 1_000_000).status == 200
+        begun, found = time.monotonic(), []
+        with raw_http.Session.read(stream, seq_num=0) as session:
+            session.read_head()
+            for count in (12, 13):
+                while len(found) < count:
+                    found += [record["seq_num"] for record in raw_http.read_batch(session.read_frame()[1])["records"]]
+                assert stream.append("new").status == 200
+        assert found == list(range(13))
+        assert time.monotonic() - begun > 2, "all but the last two batches were paid for"

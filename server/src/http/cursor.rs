@@ -13,6 +13,7 @@ use engine::event::{Follow, Op, Read, ReadBatch, ReadLimits, ReadReply, Reply, T
 use model::{Failure, Position, ShardId, Unavailable};
 use tokio::time::{Instant, Sleep};
 
+use super::catch_up::{CatchUp, CatchUpRate, Progress};
 use super::ledger::{Charge, Party, Purpose, Turn};
 use crate::access::Access;
 use crate::store::{ELECTION_LOOK, Pending, Store, Unsent, unexpected};
@@ -82,6 +83,8 @@ pub(crate) struct Cursor {
     /// Where in the period heartbeats are sent.
     heartbeat_phase_us: u64,
     leaderless_since: Option<Instant>,
+    /// Where there is a limit, until the tail is reached.
+    catch_up: Option<CatchUp>,
 }
 
 enum State {
@@ -91,8 +94,8 @@ enum State {
     Fetching(Pending, Charge),
     /// The lane was full.
     Refused,
-    /// Nobody leads, or another node does by now: it is asked again at this time.
-    Leaderless(Pin<Box<Sleep>>),
+    /// Nobody leads, another node does by now, or it is not its turn: it goes on at this time.
+    Paused(Pin<Box<Sleep>>),
     /// At the tail. It is followed once the client has taken what there is: an answer that it does not ask for would wait
     /// here, and nobody would count it.
     AtTail,
@@ -112,6 +115,7 @@ impl Cursor {
         (shard, target): (ShardId, Target),
         (limits, wait): (ReadLimits, Wait),
         first: (Charge, ReadReply),
+        rate: Option<Rc<CatchUpRate>>,
         connection_id: u64,
     ) -> Self {
         let now = Instant::now();
@@ -136,6 +140,7 @@ impl Cursor {
             wait_until: None,
             heartbeat_phase_us: connection_id % HEARTBEAT_SLOTS * (HEARTBEAT_PERIOD_US / HEARTBEAT_SLOTS),
             leaderless_since: None,
+            catch_up: rate.map(|rate| CatchUp::new(rate, progress(&first))),
         };
         cursor.absorb(first, Some(charge));
         cursor
@@ -208,7 +213,7 @@ impl Cursor {
                         return Poll::Pending;
                     }
                 }
-                State::Leaderless(until) => {
+                State::Paused(until) => {
                     if until.as_mut().poll(cx).is_pending() {
                         return Poll::Pending;
                     }
@@ -267,7 +272,7 @@ impl Cursor {
             && now - *self.leaderless_since.get_or_insert(now) < LEADERLESS_TIME_MAX
         {
             // Whoever leads next has all that was read.
-            self.state = State::Leaderless(Box::pin(tokio::time::sleep(ELECTION_LOOK)));
+            self.state = State::Paused(Box::pin(tokio::time::sleep(ELECTION_LOOK)));
             return None;
         }
         self.leaderless_since = None;
@@ -304,6 +309,7 @@ impl Cursor {
         self.next_seq_num = reply.next_seq_num;
         self.tail = reply.tail;
         reply.batches.iter().for_each(|batch| self.limits.spend(batch));
+        let turn = self.take_turn(&reply);
         let delivers = !reply.batches.is_empty();
         // The batch of a catch-up that reaches the tail says so: a client that catches up waits for that.
         let (live_tail, last_tail) = (is_live.then_some(reply.tail), self.at_tail().then_some(reply.tail));
@@ -331,7 +337,20 @@ impl Cursor {
                 self.wait_until = Some(now + time);
             }
         }
-        self.go_on();
+        match turn {
+            Some(turn) => self.state = State::Paused(Box::pin(tokio::time::sleep_until(turn))),
+            None => self.go_on(),
+        }
+    }
+
+    /// When it may ask for what follows this answer, unless that is at once.
+    fn take_turn(&mut self, reply: &ReadReply) -> Option<Instant> {
+        if self.at_tail() {
+            self.catch_up = None;
+        }
+        let (catch_up, now) = (self.catch_up.as_ref()?, Instant::now());
+        let turn = catch_up.got(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
+        (turn > now).then_some(turn)
     }
 
     const fn at_tail(&self) -> bool {
@@ -345,7 +364,10 @@ impl Cursor {
 
     /// Asks for what comes next, if the lane has room.
     fn go_on(&mut self) {
-        if !self.at_tail() {
+        if self.catch_up.is_some() {
+            // One batch at a time.
+            self.state = State::Catching;
+        } else if !self.at_tail() {
             match self.party.charge_spare(Purpose::Sessions, READ_BYTES_MAX) {
                 Some(charge) => self.fetch(charge, READ_BATCHES),
                 None => self.state = State::Catching,
@@ -377,6 +399,10 @@ impl Cursor {
 
 /// How long a reader waits for a leader.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
+
+const fn progress(reply: &ReadReply) -> Progress {
+    Progress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }
+}
 
 /// What a batch weighs in memory.
 fn batch_bytes(batch: &ReadBatch) -> usize {

@@ -120,7 +120,15 @@ pub(crate) fn session(
     let place_at = (opened.shard, opened.target);
     let limits = (opened.limits, wait);
     let party = Rc::clone(opened.first.0.party());
-    let cursor = Cursor::new((&front.back.store, access), &party, place_at, limits, opened.first, connection.id());
+    let cursor = Cursor::new(
+        (&front.back.store, access),
+        &party,
+        place_at,
+        limits,
+        opened.first,
+        front.catch_up_rate.clone(),
+        connection.id(),
+    );
     ReadSession::new(front, basin, place, cursor, opened.sealer, wire)
 }
 
