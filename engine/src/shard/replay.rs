@@ -412,7 +412,9 @@ impl Group {
 
     fn wants_of_stream(&self, index: u64, id: StreamId, op: &Staged) -> Result<bool, String> {
         let creates = matches!(op, Staged::Control(ControlOp::CreateStream { .. }, _));
-        match self.agreed.catalog.at_place_of(id) {
+        let catalog = &self.agreed.catalog;
+        // One whose basin is gone has no place, though it be not taken out here yet.
+        match catalog.at_place_of(id).filter(|stream| stream.id == id || !catalog.is_leaving(stream.basin)) {
             Some(stream) if stream.id == id => {
                 let next = stream.tail.seq_num;
                 let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
@@ -577,6 +579,12 @@ mod tests {
         Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))
     }
 
+    fn creation(of: &Stream) -> Staged {
+        let (id, basin, name, config) = (of.id, of.basin, of.name.clone(), Arc::default());
+        let op = ControlOp::CreateStream { id, basin, name, config, cipher: None, created_ms: 0, request_key: None };
+        Staged::Control(op, None)
+    }
+
     fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
         let at = replayer.group(GroupId(1)).expect("ours");
         let id =
@@ -599,18 +607,20 @@ mod tests {
         let mut replayer = replayer(vec![(150, stream(7, 900, "a"))]);
         let at = replayer.group(GroupId(1)).expect("ours");
         let gone = stream(4, 5, "a");
-        let create = ControlOp::CreateStream {
-            id: gone.id,
-            basin: gone.basin,
-            name: gone.name.clone(),
-            config: Arc::default(),
-            cipher: None,
-            created_ms: 0,
-            request_key: None,
-        };
-        replayer.apply(at, 110, Lsn(1), &Staged::Control(create, None));
+        replayer.apply(at, 110, Lsn(1), &creation(&gone));
         replayer.apply(at, 120, Lsn(2), &Staged::Control(ControlOp::PurgeStream { id: gone.id }, None));
         assert_eq!((holder(&replayer, "a"), replayer.contradiction), (Some(7), None));
+    }
+
+    #[test]
+    fn a_stream_is_made_in_the_place_of_one_whose_basin_is_gone() {
+        let mut replayer = replayer(vec![(100, stream(3, 5, "a")), (150, stream(7, 900, "b"))]);
+        let at = replayer.group(GroupId(1)).expect("ours");
+        // As behind a copy, where nobody waits until its streams are taken out.
+        replayer.state.apply_control(at, 110, &ControlOp::DropBasin { basin: BasinId(1) });
+        let mut next = stream(4, 5, "c");
+        next.basin = BasinId(2);
+        assert_eq!(replayer.state.groups[at].wants(120, &creation(&next)), Ok(true));
     }
 
     #[test]
