@@ -46,12 +46,16 @@ impl CatchUp {
 
     /// It has got so many bytes: when it may ask for more. At once while it has read less than twice of what was appended since it began.
     pub(super) fn got(&self, now: Instant, bytes: usize, at: Progress) -> Instant {
+        let read = at.next_seq_num.saturating_sub(self.begun.next_seq_num);
+        if read / 2 < at.tail_seq_num.saturating_sub(self.begun.tail_seq_num) {
+            // Others do not pay for it: nothing might be left for them.
+            return now;
+        }
         let CatchUpRate { bytes_per_second, paid_at } = &*self.rate;
         let takes = Duration::from_micros(bytes as u64 * 1_000_000 / *bytes_per_second);
         let turn = paid_at.get().max(now);
         paid_at.set((turn + takes).min(now + PAUSE_MAX));
-        let read = at.next_seq_num.saturating_sub(self.begun.next_seq_num);
-        if read / 2 < at.tail_seq_num.saturating_sub(self.begun.tail_seq_num) { now } else { turn }
+        turn
     }
 }
 
@@ -72,6 +76,6 @@ mod tests {
         };
         assert_eq!([pause_ms(500, 10, 100), pause_ms(200, 10, 100), pause_ms(100, 10, 105)], [0, 500, 700]);
         assert_eq!(pause_ms(1 << 20, 10, 106), 0, "the tail runs away from it");
-        assert_eq!(pause_ms(1, 10, 100), 10_000);
+        assert_eq!([pause_ms(1 << 20, 10, 100), pause_ms(1, 10, 100)], [800, 10_000]);
     }
 }

@@ -193,6 +193,10 @@ impl Cursor {
                         return Poll::Pending;
                     };
                     self.fetch(charge, 1);
+                    if matches!(self.state, State::Refused) {
+                        self.store.wait_for_room(cx);
+                        return Poll::Pending;
+                    }
                 }
                 State::AtTail if has_taken_all => {
                     self.follow();
@@ -348,7 +352,7 @@ impl Cursor {
         if self.at_tail() {
             self.catch_up = None;
         }
-        let (catch_up, now) = (self.catch_up.as_ref()?, Instant::now());
+        let (catch_up, now) = (self.catch_up.as_ref().filter(|_| !reply.batches.is_empty())?, Instant::now());
         let turn = catch_up.got(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
         (turn > now).then_some(turn)
     }
