@@ -139,6 +139,14 @@ def test_a_node_whose_certificate_has_expired_is_not_taken_for_lost(tmp_path):
         soon(lambda: cluster.command("status", first.peer).returncode == 0)
 
 
+def test_no_node_joins_under_an_address_that_its_certificate_is_not_for(tmp_path):
+    ours, cluster = Authority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS)
+    for node in cluster.nodes:
+        node.arguments += ours.issue(node.host, named="10.0.0.1")
+    with pytest.raises(RuntimeError, match="its peer-cert is not for that address"), cluster:
+        pass
+
+
 @pytest.mark.parametrize("flaw", [{"days": -1}, {"uses": [SERVERS]}, {"uses": [CLIENTS]}])
 def test_no_node_starts_with_a_certificate_that_others_would_refuse(tmp_path, flaw):
     ours = Authority(tmp_path, "ours")

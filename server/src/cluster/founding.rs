@@ -15,6 +15,7 @@ use super::join::Join;
 use super::strangers::Strangers;
 use crate::listen_address::bind;
 use crate::log;
+use crate::peers::certified::Certified;
 use crate::peers::channel;
 use crate::peers::handshake::{About, Hello, Welcome, hear, say};
 use crate::peers::identity::{Identity, JoinCode};
@@ -124,8 +125,11 @@ impl Waiting {
         if ours.is_some_and(|ours| !code.is_some_and(|code| ours.is(code))) {
             return Some(format!("it takes the code that node {} shows where it was started: CODE@ADDRESS", about.id));
         }
-        if membership.member(about.id.into()).is_none_or(|me| me.key != about.key) {
+        let Some(me) = membership.member(about.id.into()).filter(|me| me.key == about.key) else {
             return Some(format!("this is node {}, and the cluster has none of that name", about.id));
+        };
+        if let Some(Err(why)) = Certified::in_force().map(|certified| certified.is_for(&me.address)) {
+            return Some(format!("its peer-cert is not for that address: {why}"));
         }
         if about.has_data && membership.origin.is_none_or(|origin| origin.node != about.id) {
             return Some(

@@ -20,7 +20,7 @@ pub(crate) async fn grow(door: Rc<PeerDoor>) {
     let membership = &door.peers.membership;
     let Some(origin) = membership.origin.filter(|origin| origin.node.0 == door.peers.me.0) else { return };
     if let Some(grown) = membership.grown() {
-        while !door.has_company() {
+        while !door.has_company() || door.health.certificates.would_start().is_err() {
             tokio::time::sleep(LOOK).await;
         }
         tracing::info!("the other nodes have what this one had: they get their votes, and it begins again");
@@ -40,7 +40,7 @@ pub(crate) async fn grow(door: Rc<PeerDoor>) {
             answered.push(known);
         }
         let have_all_votes = |known: &Option<Membership>| known.as_ref().is_some_and(|known| known.grown().is_none());
-        if answered.iter().all(have_all_votes) {
+        if answered.iter().all(have_all_votes) && door.health.certificates.would_start().is_ok() {
             return finish(&door);
         }
         // Once one of them has its vote, this node did lead.

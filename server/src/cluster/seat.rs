@@ -79,7 +79,9 @@ pub(super) async fn who(address: &str) -> Result<About, Unheard> {
     match ask(address, &Hello::Who).await {
         Ok((Welcome::Node(about), key)) if about.key == key => Ok(*about),
         Ok(_) => away(format!("{address} does not say who it is")),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unheard::Refused(error.to_string())),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() => {
+            Err(Unheard::Refused(error.to_string()))
+        }
         Err(error) => away(format!(
             "no node answers at {address}: {error}. It has to run with --peer-listen, and this is not the address for clients"
         )),

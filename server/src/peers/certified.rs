@@ -25,6 +25,7 @@ use crate::certificates::{Certificates, Contents, Files, Renewed as _, named};
 
 /// What this end shows, and what it asks of the other.
 pub(crate) struct Certified {
+    own: CertificateDer<'static>,
     pub(super) shown: Arc<SingleCertAndKey>,
     /// None while not all nodes have certificates.
     pub(super) authority: Option<Authority>,
@@ -60,13 +61,21 @@ impl Certified {
     /// # Errors
     /// When it is not. The text is for the operator.
     pub(crate) fn must_name(address: &str) -> Result<(), String> {
-        OWN_NAME.get_or_init(|| name_in(address));
+        OWN_ADDRESS.get_or_init(|| address.to_owned());
         OF_PROCESS.get().map_or(Ok(()), |certificates| certificates.read_again())
     }
 
     /// For the next connection.
-    pub(super) fn in_force() -> Option<Arc<Self>> {
+    pub(crate) fn in_force() -> Option<Arc<Self>> {
         OF_PROCESS.get().map(|certificates| certificates.in_force())
+    }
+
+    /// Proves that the certificate names the host of an address.
+    ///
+    /// # Errors
+    /// With what it names instead.
+    pub(crate) fn is_for(&self, address: &str) -> Result<(), Box<dyn Error>> {
+        Ok(verify_server_name(&ParsedCertificate::try_from(&self.own)?, &name_in(address))?)
     }
 
     fn of(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Self, String> {
@@ -77,13 +86,12 @@ impl Certified {
                 files.cert.display()
             )
         };
-        if let Some(name) = OWN_NAME.get() {
-            let named = ParsedCertificate::try_from(&chain[0]).and_then(|own| verify_server_name(&own, name));
-            named.map_err(|why| refused(why.into()))?;
-        }
         let authority = roots.map(|roots| Authority::that_takes(&chain, roots)).transpose().map_err(refused)?;
+        let own = chain[0].clone();
         let shown = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|why| files.mismatch(why))?;
-        Ok(Self { shown: Arc::new(shown.into()), authority })
+        let certified = Self { own, shown: Arc::new(shown.into()), authority };
+        OWN_ADDRESS.get().map_or(Ok(()), |address| certified.is_for(address)).map_err(refused)?;
+        Ok(certified)
     }
 }
 
@@ -133,7 +141,7 @@ pub(super) fn voucher(word: &[u8], binding: &Binding) -> Option<Fingerprint> {
 }
 
 static OF_PROCESS: OnceLock<Arc<Certificates<Certified>>> = OnceLock::new();
-static OWN_NAME: OnceLock<ServerName<'static>> = OnceLock::new();
+static OWN_ADDRESS: OnceLock<String> = OnceLock::new();
 
 #[cfg(test)]
 mod tests {
