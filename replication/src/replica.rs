@@ -585,6 +585,10 @@ impl Replica {
                 for _ in 0..ticks {
                     self.node.tick();
                 }
+                if self.is_leader() {
+                    // Else it would look for its quorum after two beats at times, instead of three.
+                    self.node.raft.election_elapsed -= self.node.raft.election_elapsed % BEAT_TICKS;
+                }
             }
             self.choose_timeout();
         }
