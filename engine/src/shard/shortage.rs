@@ -146,8 +146,7 @@ impl Shard {
         });
         let Shortages { told, lagging, .. } = &mut peers.shortages;
         let replicas = told.keys().flat_map(|(group, _)| config.voters.voting().map(|id| (*group, id)));
-        let behind =
-            replicas.filter(|(group, id)| state.groups[*group].replica.lag(*id).is_some_and(|lag| lag > LAG_MAX));
+        let behind = replicas.filter(|(group, id)| lags(now, &state.groups[*group], *id));
         *lagging = behind.map(|of| (of, lagging.get(&of).copied().unwrap_or(now.mono_us))).collect();
         let of_groups = self.peers.shortages.told.keys().map(|(group, _)| self.shortage_of_quorum(now, *group));
         self.peers.shortages.of_quorum = of_groups.max().unwrap_or_default();
@@ -159,11 +158,6 @@ impl Shard {
         let is_there = |id: &ReplicaId| self.peers.handover.is_there(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
         let worst = voters.voting().map(told).max().unwrap_or_default();
-        let Group { log, committed, .. } = &self.state.groups[group];
-        if log.submitted_us(committed + 1).is_some_and(|since_us| now.mono_us >= since_us + STALLS_US) {
-            // Whoever seems to have room does not take it: he copies the group, or has no say.
-            return worst;
-        }
         // What is taken meanwhile adds up, leader after leader: not once the room for the trim is being used.
         let lags_us = if worst == Shortage::Changes { 0 } else { LAGS_US };
         let keeps_up =
@@ -175,14 +169,22 @@ impl Shard {
     }
 }
 
+/// Whether a replica lacks much, or something old: one that copies the group takes nothing, whatever room it has.
+fn lags(now: Now, Group { replica, log, .. }: &Group, id: ReplicaId) -> bool {
+    replica.lag(id).is_some_and(|lag| {
+        let since_us = log.submitted_us(replica.last_index() + 1 - lag);
+        lag > LAG_MAX || since_us.is_some_and(|since_us| now.mono_us >= since_us + OLD_US)
+    })
+}
+
 const fn is_answer(message: &Message) -> bool {
     matches!(message.kind, MessageKind::Appended | MessageKind::Heard)
 }
 
 /// In [`Message::commit_term`] of entries: see [`Purpose::Needed`].
 const NEEDED: u64 = 1;
-/// An entry that is not committed after so long waits for somebody.
-const STALLS_US: u64 = 1_000_000;
+/// An entry is no longer on its way after so long.
+const OLD_US: u64 = 1_000_000;
 /// A log that has no room for less long may be about to have some again.
 const COPIES_AFTER_US: u64 = 2_000_000;
 /// To a new leader everybody is far behind until he has answered.
