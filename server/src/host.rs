@@ -1,13 +1,14 @@
 //! Runs a shard as a task of its front's runtime (the inline driver): bursts while there is work, else sleeps on its eventfd.
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use engine::driver::{HostedRest, RunningShard};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// Runs the shard until the node stops, and then never ends: what still runs on this front may count on it.
@@ -45,7 +46,13 @@ impl Host {
         }
         let mut laps = 0..LAPS_MAX;
         let until = loop {
-            if self.shard.burst() > 1 || laps.next().is_none() {
+            let count = self.shard.burst();
+            if self.shard.holds_write() {
+                // Mail passes two tasks. Who yields is woken when none has anything left to do, or some dozen have had their turn.
+                let _ = pin!(yield_now()).poll(cx);
+                return Poll::Pending;
+            }
+            if count > 1 || laps.next().is_none() {
                 // Whoever was answered runs first; what they ask comes with the next burst.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

@@ -84,6 +84,19 @@ pub(super) enum Rest {
     Stop,
 }
 
+/// How the writes of a burst are made.
+#[derive(Debug, Clone, Copy)]
+enum Way {
+    /// By the device, while the shard goes on.
+    Device,
+    /// On this thread: that saves two thread switches, and costs that nothing else is done meanwhile. Never beside other nodes, which wait
+    /// for a word that this one is still there, however long the device takes.
+    Here,
+    /// By the device, when the next burst begins. Other nodes are sent the entry first: their copy has the network before it, there and back,
+    /// so it is theirs that an append waits for.
+    BehindMail,
+}
+
 /// A shard, its device and its place in the node.
 #[derive(Debug)]
 pub(super) struct Carrier<M, D> {
@@ -97,7 +110,7 @@ pub(super) struct Carrier<M, D> {
     ended: Vec<Completion>,
     /// What other nodes are told in this burst, without frames.
     together: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
-    /// Writes of this burst.
+    /// Writes of this burst; between two bursts, the one that goes [`Way::BehindMail`].
     writes: Vec<ExtentWrite>,
     /// Follows that were cancelled in this burst, to be confirmed behind its answers.
     cancelled: Vec<(u16, u64)>,
@@ -111,7 +124,7 @@ pub(super) struct Carrier<M, D> {
     first_lane: usize,
     /// Requests taken since the last write was handed out.
     requests_since_write: usize,
-    /// See [`Carrier::writes_here`].
+    /// See [`Carrier::way_to_write`].
     write_here_requests_max: usize,
     drain_told: bool,
     shown_us: u64,
@@ -236,6 +249,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
 
     /// Takes one burst; returns how many things were in it.
     pub(super) fn burst(&mut self) -> usize {
+        if self.holds_write() {
+            self.hand_to_device();
+        }
         if !self.has_work() {
             return 0;
         }
@@ -254,6 +270,11 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         count
     }
 
+    /// Whether a write waits for the next burst, so that what other nodes were told can leave before it.
+    pub(super) const fn holds_write(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
     /// Called after a burst with little work, or none. Unless it returns [`Rest::None`], the next thing that comes rings the doorbell,
     /// and the driver calls [`Carrier::woken`] after its rest.
     pub(super) fn rest(&mut self) -> Rest {
@@ -262,7 +283,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
         let show_at_us = self.show_soon();
         self.seat.inbox().doorbell.announce_sleep();
-        if self.has_news() {
+        if self.has_news() || self.holds_write() {
             self.seat.inbox().doorbell.awake();
             return Rest::None;
         }
@@ -425,37 +446,46 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         for (front, token) in std::mem::take(&mut self.cancelled) {
             self.answer(front, Answer::FollowOver(token));
         }
-        let writes_here = self.writes_here();
+        let way = self.way_to_write();
         if !self.writes.is_empty() {
             self.requests_since_write = 0;
         }
-        if writes_here {
-            // Whoever was answered need not wait for the device.
-            self.wake();
-            for write in self.writes.drain(..) {
-                self.ended.push(write.perform(self.seat.shared.durability));
+        match way {
+            Way::Here => {
+                // Whoever was answered need not wait for the device.
+                self.wake();
+                for write in self.writes.drain(..) {
+                    self.ended.push(write.perform(self.seat.shared.durability));
+                }
             }
-        } else {
-            for write in self.writes.drain(..) {
-                self.device.write(write);
+            Way::BehindMail => self.wake(),
+            Way::Device => {
+                self.hand_to_device();
+                self.wake();
             }
-            self.device.submit();
-            self.wake();
         }
     }
 
-    /// Whether the writes of this burst are made on this thread instead of by the device.
-    ///
-    /// A write of its own thread saves two thread switches, and costs that nothing else is done meanwhile. So: one small
-    /// write, for few requests, nothing under way, nobody waiting to be heard. Other nodes always wait: for what they are sent while
-    /// it is written, and for a word that this one is still there, however long the device takes.
-    fn writes_here(&self) -> bool {
-        self.seat.shared.peers.is_none()
-            && self.writes.len() == 1
+    /// How the writes of this burst are made. Only a lone one is worth a way of its own: small, for few requests, nothing under way, nobody
+    /// waiting to be heard.
+    fn way_to_write(&self) -> Way {
+        let is_lone = self.writes.len() == 1
             && self.writes[0].bytes.len() <= self.seat.shared.write_here_bytes_max
             && self.requests_since_write <= self.write_here_requests_max
             && self.device.in_flight() == 0
-            && !self.seat.inbox().has_requests()
+            && !self.seat.inbox().has_requests();
+        match &self.seat.shared.peers {
+            None if is_lone => Way::Here,
+            Some(_) if is_lone && self.requests_since_write > 0 => Way::BehindMail,
+            None | Some(_) => Way::Device,
+        }
+    }
+
+    fn hand_to_device(&mut self) {
+        for write in self.writes.drain(..) {
+            self.device.write(write);
+        }
+        self.device.submit();
     }
 
     fn carry(&mut self, effect: Effect) {

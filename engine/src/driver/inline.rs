@@ -62,6 +62,7 @@ impl Debug for RunningShard {
 /// A running shard over whatever device it has.
 trait Run {
     fn burst(&mut self) -> usize;
+    fn holds_write(&self) -> bool;
     fn rest(&mut self) -> Rest;
     fn woken(&self);
 }
@@ -69,6 +70,10 @@ trait Run {
 impl<M: Machine, D: Device> Run for Carrier<M, D> {
     fn burst(&mut self) -> usize {
         Self::burst(self)
+    }
+
+    fn holds_write(&self) -> bool {
+        Self::holds_write(self)
     }
 
     fn rest(&mut self) -> Rest {
@@ -110,6 +115,12 @@ impl RunningShard {
     pub fn burst(&mut self) -> usize {
         let _guard = StopOnPanic;
         self.run.burst()
+    }
+
+    /// Whether the last burst has left its write to the next, so that the front can send to other nodes first.
+    #[must_use]
+    pub fn holds_write(&self) -> bool {
+        self.run.holds_write()
     }
 
     /// Called after a burst with little work, or none. Unless it returns [`HostedRest::None`], call [`RunningShard::woken`] after the rest.
