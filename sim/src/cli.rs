@@ -98,7 +98,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
             twice: args.twice,
             has_tier: args.tier,
         };
-        return Ok(run_seeds(&seeds, || {
+        return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]
             crate::mutants::plant();
         }));
@@ -141,14 +141,17 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
+fn trace_file(args: &SimArgs) -> Result<Option<File>, String> {
+    args.trace.as_deref().map(|path| File::create(path).map_err(|error| file_error(path, error))).transpose()
+}
+
+fn file_error(path: &Path, error: io::Error) -> String {
+    format!("write {}: {error}", path.display())
+}
+
 /// Runs one plan; false when it broke a rule, or was not the same twice.
 fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, String> {
-    let file_error = |path: &Path, error: io::Error| format!("write {}: {error}", path.display());
-    let sink = match &args.trace {
-        None => None,
-        Some(path) => Some(sink_into(File::create(path).map_err(|error| file_error(path, error))?)),
-    };
-    let outcome = run(plan, sink);
+    let outcome = run(plan, trace_file(args)?.map(sink_into));
     total.lock().expect("no run panics under it").add(&outcome);
     if let Some(path) = &args.history {
         export(&outcome, path).map_err(|error| file_error(path, error))?;

@@ -34,6 +34,7 @@ use crate::cluster::passed::Passed;
 use crate::cluster::readers::Reader;
 use crate::cluster::sessions::Session;
 use crate::cluster::tokens::{TokenWish, Tokens};
+use crate::cluster::trace::Trace;
 use crate::disk::{Disk, Tear, Work, WorkId, look_in, merge_in, read_in};
 use crate::payload::Attempt;
 use crate::rng::Rng;
@@ -53,6 +54,7 @@ mod resize;
 pub(crate) mod seeds;
 mod sessions;
 mod tokens;
+mod trace;
 
 pub(crate) use self::seeds::{Seeds, run_seeds};
 
@@ -186,6 +188,7 @@ struct Cluster {
     answers: BTreeMap<u64, Reply>,
     /// The bucket that all nodes share.
     tier: Bucket,
+    trace: Option<Trace>,
 }
 
 /// What a run had.
@@ -304,6 +307,7 @@ impl Cluster {
             counts: Counts::default(),
             answers: BTreeMap::new(),
             tier: Bucket::default(),
+            trace: None,
         }
     }
 
@@ -414,6 +418,9 @@ impl Cluster {
 
     fn step(&mut self, node: usize, event: Event) -> Result<(), Broken> {
         let (now, is_end) = (self.now(node), matches!(event, Event::BurstEnd));
+        if !is_end {
+            self.trace(node, "hears", &event);
+        }
         let mut effects = Effects::default();
         let Some(shard) = self.nodes[node].shard.as_mut() else { return Ok(()) };
         shard.step(now, event, &mut effects);
@@ -465,6 +472,7 @@ impl Cluster {
 
     fn carry(&mut self, node: usize, mut effects: Effects) -> Result<(), Broken> {
         for effect in effects.drain().collect::<Vec<_>>() {
+            self.trace(node, "does", &effect);
             match effect {
                 Effect::Reply { to, reply } => self.reply(node, to, reply)?,
                 Effect::Publish(_) | Effect::PublishLeader { .. } => {}
@@ -648,6 +656,7 @@ impl Cluster {
     fn kill(&mut self, node: usize) {
         self.counts.kills += 1;
         let tear = self.rng.pick(&Tear::ALL);
+        self.trace(node, "dies", &tear);
         let Self { nodes, rng, .. } = self;
         let dead = &mut nodes[node];
         dead.note_settled();

@@ -140,7 +140,7 @@ impl Bench {
     fn run(&self, (seed, in_cluster, has_tier): Seed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
         choose(mutation);
         let lived = if in_cluster {
-            let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier);
+            let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None);
             (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
         } else {
             let plan = Plan { seed, minutes: self.minutes, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier };

@@ -51,7 +51,7 @@ impl Cluster {
             }
             self.go_on(HEALS_US / 5)?;
             if let Some(stream) = (0..STREAMS).find(|stream| !self.leads(node, *stream)) {
-                return Err(format!("node {node} does not come to lead s{stream}"));
+                return Err(format!("node {node} does not come to lead s{stream}\n{}", self.doing()));
             }
             (0..STREAMS).try_for_each(|stream| self.look_at(stream))?;
             let asked_others = misses(&self.nodes[node]) - excused;

@@ -1,6 +1,8 @@
 //! Many clusters, a seed each, and what came of them together.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufWriter;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,8 +24,8 @@ pub(crate) struct Lived {
 }
 
 /// Lives through one seed. Call [`crate::run::catch_panics`] before.
-pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool) -> Lived {
-    let mut cluster = Cluster::new(seed, nodes_count, has_tier);
+pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool, trace: Option<File>) -> Lived {
+    let mut cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, has_tier) };
     match seed % GROWS {
         0 if nodes_count > 1 => cluster.begin_alone(),
         1 if nodes_count > 2 => cluster.begin_smaller(),
@@ -57,11 +59,11 @@ pub(crate) struct Seeds {
     pub(crate) has_tier: bool,
 }
 
-/// Runs them; `begin` is called on each thread before.
-pub(crate) fn run_seeds(all: &Seeds, begin: impl Fn() + Sync) -> ExitCode {
+/// Runs them; `begin` is called on each thread before. The first is traced, if there is a file for that.
+pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
     let &Seeds { seeds: (from, to), nodes, minutes, jobs, within, twice, has_tier } = all;
     let (started, next, total) = (Instant::now(), AtomicU64::new(from), Mutex::new((0, Counts::default())));
-    let is_broken = AtomicBool::new(false);
+    let (is_broken, trace) = (AtomicBool::new(false), Mutex::new(trace));
     let work = || {
         begin();
         while within.is_none_or(|within| started.elapsed() < within) {
@@ -69,8 +71,9 @@ pub(crate) fn run_seeds(all: &Seeds, begin: impl Fn() + Sync) -> ExitCode {
             if seed >= to || is_broken.load(Ordering::Relaxed) {
                 break;
             }
-            let lived = run(seed, nodes, minutes, has_tier);
-            let is_other = || twice && run(seed, nodes, minutes, has_tier).digests != lived.digests;
+            let trace = trace.lock().expect("nothing panics under it").take();
+            let lived = run(seed, nodes, minutes, has_tier, trace);
+            let is_other = || twice && run(seed, nodes, minutes, has_tier, None).digests != lived.digests;
             if let Some(what) = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned())) {
                 is_broken.store(true, Ordering::Relaxed);
                 println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
