@@ -137,8 +137,9 @@ fn a_group_moves_only_to_a_node_that_is_there_or_stays() {
         leader.replies.remove(&token)
     };
     assert!(matches!(answer(1), Some(Reply::Done)), "it leads it already, and keeps it");
-    assert!(matches!(answer(2), Some(Reply::Done)));
     assert!(matches!(answer(3), Some(Reply::Failed(_))), "nobody has heard of that one");
+    assert!(matches!(answer(2), Some(Reply::Done)));
+    assert!(matches!(answer(1), Some(Reply::Failed(_))), "it is about to go: nobody is told that it stays");
 }
 
 #[test]

@@ -194,6 +194,8 @@ impl Shard {
                 self.peers.handover.is_resting = is_resting;
                 self.peers.handover.next_look_us = now.mono_us;
             }
+            // One group goes at a time, and a node that was asked to lead cannot be called back: the operator says it again.
+            LeadOrder::Move(..) if self.peers.handover.is_under_way() => return effects.reply(to, not_leading()),
             LeadOrder::Move(group, node) => {
                 let at = self.state.group(group).filter(|at| self.state.groups[*at].lead.is_some());
                 if let (Some(at), true) = (at, node == self.config.voters.me) {

@@ -194,7 +194,7 @@ impl PeerDoor {
             let asked = self.store.send_here(None, shard, Op::Lead(order));
             let reply = asked.map_err(|_| "it has too much to do: say that again".to_owned())?.await;
             if !matches!(reply, Reply::Done) {
-                return Err("it does not lead that group, or the other node lacks some of it".to_owned());
+                return Err("it does not lead that group, is handing one over, or the other node lacks some of it".to_owned());
             }
         }
         Ok(())
