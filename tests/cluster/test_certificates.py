@@ -139,6 +139,27 @@ def test_a_node_whose_certificate_has_expired_is_not_taken_for_lost(tmp_path):
         soon(lambda: cluster.command("status", first.peer).returncode == 0)
 
 
+def test_a_node_whose_certificate_files_are_spoilt_is_taken_out_all_the_same(tmp_path):
+    ours, cluster = Authority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS, nodes=5)
+    for node in cluster.nodes:
+        node.arguments += ours.issue(node.host)
+    with cluster:
+        first, *_, going = cluster.nodes
+        (tmp_path / f"{going.host}.pem").write_text("no certificate")
+        removed = cluster.command("remove", "--data", first.data, going.peer)
+        assert removed.returncode == 0 and "with 4 it bears" in removed.stdout, removed
+        soon(lambda: not going.alive())
+
+
+def test_no_order_goes_to_another_node_at_the_address_of_the_one_that_is_meant(tmp_path):
+    with Cluster(tmp_path, arguments=ARGUMENTS) as cluster:
+        first, _, meant = cluster.nodes
+        meant.kill()
+        meant.data = tmp_path / "impostor"
+        meant.spawn()
+        soon(lambda: "another node, or somebody between" in cluster.command("drain", "--undo", "--data", first.data, meant.peer).stderr)
+
+
 def test_no_node_joins_under_an_address_that_its_certificate_is_not_for(tmp_path):
     ours, cluster = Authority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS)
     for node in cluster.nodes:

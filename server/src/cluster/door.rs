@@ -125,7 +125,10 @@ impl PeerDoor {
             }
             Hello::BeginAgain => {
                 let asked = self.of_cluster(caller).and_then(|()| {
-                    self.health.certificates.would_start()?;
+                    // One that was taken out only has to end.
+                    if self.peers.change.has_place(self.peers.me) {
+                        self.health.certificates.would_start()?;
+                    }
                     tracing::info!("another node of the cluster asks this one to begin again");
                     process::end_to_begin_again().map_err(|error| error.to_string())
                 });
@@ -194,7 +197,9 @@ impl PeerDoor {
             let asked = self.store.send_here(None, shard, Op::Lead(order));
             let reply = asked.map_err(|_| "it has too much to do: say that again".to_owned())?.await;
             if !matches!(reply, Reply::Done) {
-                return Err("it does not lead that group, is handing one over, or the other node lacks some of it".to_owned());
+                return Err(
+                    "it does not lead that group, is handing one over, or the other node lacks some of it".to_owned()
+                );
             }
         }
         Ok(())

@@ -32,6 +32,12 @@ impl Change {
         self.lost.load(Ordering::Acquire) == node.0
     }
 
+    /// Whether a node is part of the cluster as that is recorded, for all that is known.
+    #[must_use]
+    pub(crate) fn has_place(&self, node: ReplicaId) -> bool {
+        Membership::load(&self.data).ok().flatten().is_none_or(|recorded| recorded.member(node).is_some())
+    }
+
     /// Records what the cluster is from now on. `now` is in force.
     ///
     /// # Errors
