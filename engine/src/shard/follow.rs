@@ -518,7 +518,10 @@ impl Shard {
         let piece_end = |at: Lsn| {
             let left = self.geometry.segment_bytes - self.geometry.offset(at);
             let is_there = self.space.has(self.geometry.segment(at));
-            if is_there { at.plus(left.min(PIECE_BYTES)).min(written) } else { at }
+            // A piece ends with a large entry: else each of them would lie in two, and be copied to be proved.
+            let needed = end.0.saturating_sub(at.0);
+            let bytes = if needed > PIECE_BYTES / 2 { needed } else { PIECE_BYTES };
+            if is_there { at.plus(left.min(bytes)).min(written) } else { at }
         };
         for (base, end) in self.peers.behind.lacks(to, from, end, piece_end) {
             self.last_read += 1;
@@ -619,6 +622,6 @@ const AWAITED_US: u64 = 3_000_000;
 const ASK_AGAIN_US: u64 = 25_000;
 /// Frames that travel together, beyond those of one entry.
 const MESSAGE_BYTES_MAX: u32 = 4 << 20;
-/// Log that is read at once for a replica that is behind.
+/// Log that is read at once for a replica that is behind, but for large entries.
 const PIECE_BYTES: u64 = 1 << 20;
 const _: () = assert!(PIECE_BYTES.is_multiple_of(BLOCK_BYTES as u64));
