@@ -269,6 +269,12 @@ impl Store {
         self.wake_pump();
     }
 
+    /// Whether appends go on, anywhere on this node.
+    #[must_use]
+    pub(crate) fn has_appends(&self) -> bool {
+        self.0.port.borrow().has_appends()
+    }
+
     /// Microseconds on the clock of all arrival times.
     #[must_use]
     pub(crate) fn now_us(&self) -> u64 {

@@ -368,9 +368,10 @@ def test_limits_come_from_the_file_and_are_printed_as_they_are_read(tmp_path):
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0
 
 
-def test_sessions_catch_up_no_faster_than_the_rate_and_then_follow(tmp_path):
+def test_beside_appends_sessions_catch_up_no_faster_than_the_rate_and_then_follow(tmp_path):
     with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "4MiB"]) as server:
-        stream = raw_http.Account(server.target).create_basin().create_stream()
+        basin = raw_http.Account(server.target).create_basin()
+        stream, other = basin.create_stream(), basin.create_stream()
         for _ in range(12):
             assert stream.append("x" * 1_000_000).status == 200
         begun, found = time.monotonic(), []
@@ -379,6 +380,21 @@ def test_sessions_catch_up_no_faster_than_the_rate_and_then_follow(tmp_path):
             for count in (12, 13):
                 while len(found) < count:
                     found += [record["seq_num"] for record in raw_http.read_batch(session.read_frame()[1])["records"]]
+                    assert other.append("meanwhile").status == 200
                 assert stream.append("new").status == 200
         assert found == list(range(13))
         assert time.monotonic() - begun > 2, "all but the last two batches were paid for"
+
+
+def test_nobody_is_held_back_for_appends_that_do_not_come(tmp_path):
+    with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "1KiB"]) as server:
+        stream = raw_http.Account(server.target).create_basin().create_stream()
+        for _ in range(24):
+            assert stream.append("x" * 1_000_000).status == 200
+        time.sleep(1.5)
+        deadline = time.monotonic() + 20
+        with raw_http.Session.read(stream, seq_num=0) as session:
+            session.read_head()
+            for seq_num in range(24):
+                assert raw_http.read_batch(session.read_frame()[1])["records"][0]["seq_num"] == seq_num
+                assert time.monotonic() < deadline, "at that rate it gets a batch in 10 s"

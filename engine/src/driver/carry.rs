@@ -385,6 +385,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             let Some((from, mail)) = inbox.heard.pop() else { break };
             match mail {
                 Mail::Replica(group, message, frames) => {
+                    if !frames.is_empty() {
+                        inbox.appended(now.mono_us);
+                    }
                     step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
                 }
                 Mail::Group(to, message) => step(Event::Group { to, message }),
@@ -411,7 +414,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
 
     fn take_requests(&mut self, mut now: Now) -> usize {
         let Self { machine, seat, effects, cancelled, measure, .. } = self;
-        let lanes = &seat.inbox().lanes;
+        let inbox = seat.inbox();
+        let lanes = &inbox.lanes;
         let mut taken = 0;
         for n in 0..lanes.len() {
             let lane = &lanes[(self.first_lane + n) % lanes.len()];
@@ -419,6 +423,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 let Some(request) = lane.take() else { break };
                 if let Op::CancelFollow(token) = request.op {
                     cancelled.push((request.reply_to.front, token));
+                } else if let Op::Append(_) = request.op {
+                    inbox.appended(now.mono_us);
                 }
                 measure.step(machine, now, Event::Request(request), effects);
                 taken += 1;
@@ -559,7 +565,10 @@ impl<M: Machine, D: Device> Carrier<M, D> {
 
     fn read(&mut self, id: LogReadId, from: ReadFrom, offset: u64, len: u32) {
         match self.files.for_read(from) {
-            Ok(file) => self.device.read(LogRead::new(id, file, offset, len)),
+            Ok(file) => {
+                let read = LogRead::new(id, file, offset, len);
+                self.device.read(if self.seat.shared.has_appends() { read.in_parts() } else { read });
+            }
             Err(error) => {
                 let reason = format!("open a file of the log for reading: {error}");
                 let failure =

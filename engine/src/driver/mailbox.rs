@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 
 use crossbeam_queue::{ArrayQueue, SegQueue};
@@ -86,6 +86,8 @@ pub(super) struct Inbox {
     pub(super) drain: AtomicBool,
     /// The thread shall end.
     pub(super) stop: AtomicBool,
+    /// Until when more appends are expected, on the clock of the node.
+    appends_until_us: AtomicU64,
 }
 
 impl Inbox {
@@ -99,7 +101,18 @@ impl Inbox {
             tiered: SegQueue::new(),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
+            appends_until_us: AtomicU64::new(0),
         })
+    }
+
+    /// The shard has taken an append, of a client or of another node.
+    pub(super) fn appended(&self, now_us: u64) {
+        self.appends_until_us.store(now_us + APPENDS_GO_ON_US, Ordering::Relaxed);
+    }
+
+    /// Whether it has done so a moment ago: then the next one should find disk and threads free.
+    pub(super) fn has_appends(&self, now_us: u64) -> bool {
+        now_us < self.appends_until_us.load(Ordering::Relaxed)
     }
 
     /// Whether there is anything to take. `drain` counts until the shard was told, which its caller knows.
@@ -362,6 +375,13 @@ impl FrontPort {
         self.clock.mono_us()
     }
 
+    /// Whether appends go on, at any shard of this node.
+    #[must_use]
+    pub fn has_appends(&self) -> bool {
+        let now_us = self.now_us();
+        self.lanes.iter().any(|lane| lane.shard.has_appends(now_us))
+    }
+
     /// Requests that may be sent to a shard before its lane is full.
     ///
     /// # Panics
@@ -431,6 +451,8 @@ impl PortLane {
 
 /// Answers that a front takes from one shard at a time.
 pub const DRAIN_MAX: usize = 1024;
+/// Appends are said to go on for so long after the last one.
+const APPENDS_GO_ON_US: u64 = 1_000_000;
 /// Messages between groups that wait at one shard.
 const MESSAGES_MAX: usize = 65_536;
 /// Work of the housekeeper that ended and that the shard has not seen: as much as it takes.

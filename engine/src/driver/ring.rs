@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::ControlFlow;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use io_uring::squeue::{Entry, Flags};
@@ -81,10 +82,11 @@ impl LogRing {
 
     fn start_read(&mut self, mut read: LogRead) {
         let slot = self.free.pop().expect("reads leave room for the writes");
-        let memory = read.memory.as_mut_slice();
+        let file = Fd(read.file.file.as_raw_fd());
+        let (offset, memory) = read.part();
         let len = u32::try_from(memory.len()).expect("a read's length was 32 bits");
-        let entry = opcode::Read::new(Fd(read.file.file.as_raw_fd()), memory.as_mut_ptr(), len)
-            .offset(read.offset)
+        let entry = opcode::Read::new(file, memory.as_mut_ptr(), len)
+            .offset(offset)
             .build()
             .user_data(tag(slot, Part::Transfer));
         self.slots[slot] = Some(Work::Read(read));
@@ -125,11 +127,7 @@ impl LogRing {
                     return None;
                 }
             }
-            Work::Read(read) => {
-                let asked = read.memory.as_slice().len();
-                return self
-                    .end_read(slot, result.and_then(|got| if got == asked { Ok(()) } else { Err(short(got, asked)) }));
-            }
+            Work::Read(_) => return self.end_read(slot, result),
         }
         self.free.push(slot);
         self.writes_count -= 1;
@@ -139,11 +137,17 @@ impl LogRing {
         Some(failure.map_or(Completion::Event(Event::ExtentDurable { lsn: write.lsn }), Completion::Fatal))
     }
 
-    fn end_read(&mut self, slot: usize, result: io::Result<()>) -> Option<Completion> {
+    fn end_read(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
         self.free.push(slot);
         self.reads_count -= 1;
         let Some(Work::Read(read)) = self.slots[slot].take() else { unreachable!("the caller saw a read") };
-        Some(read.ended(result))
+        match read.part_ended(result) {
+            ControlFlow::Continue(rest) => {
+                self.start_read(rest);
+                None
+            }
+            ControlFlow::Break(ended) => Some(ended),
+        }
     }
 
     /// The next thing that ended.
@@ -371,6 +375,26 @@ mod tests {
             for end in wait(&mut ring, &doorbell, 100) {
                 let Completion::Event(Event::LogRead { id, result }) = end else { panic!("{end:?}") };
                 assert_eq!(result.unwrap(), extent(u8::try_from(id.0 % 8).unwrap(), 2));
+            }
+            assert_eq!(ring.in_flight(), 0);
+        }
+    }
+
+    #[test]
+    fn a_read_in_parts_ends_once_with_all_of_them_or_with_the_failure_of_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = segment(dir.path());
+        let stored: Vec<u8> = (0..SEGMENT_BYTES).map(|at| (at % 251) as u8).collect();
+        std::fs::write(&file.path, &stored).unwrap();
+        let doorbell = Doorbell::new().unwrap();
+        let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
+        for (offset, expected) in [(8192, Some(&stored[8192..][..600 << 10])), (500 << 10, None)] {
+            let read = || LogRead::new(LogReadId(1), Arc::clone(&file), offset, 600 << 10).in_parts();
+            assert!(read().part().1.len() < 300 << 10, "there are three");
+            ring.read(read());
+            for end in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
+                let Completion::Event(Event::LogRead { result, .. }) = end else { panic!("{end:?}") };
+                assert!(result.ok().as_deref() == expected, "from {offset} on");
             }
             assert_eq!(ring.in_flight(), 0);
         }

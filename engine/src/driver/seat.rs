@@ -37,6 +37,14 @@ pub(super) struct Shared {
     pub(super) boards: Vec<Board>,
 }
 
+impl Shared {
+    /// Whether appends go on, at any shard: all have the same disk.
+    pub(super) fn has_appends(&self) -> bool {
+        let now_us = self.clock.mono_us();
+        self.inboxes.iter().any(|inbox| inbox.has_appends(now_us))
+    }
+}
+
 /// What a shard shows of itself, as it was when it last rested or [`super::carry::SHOW_US`] ago.
 #[derive(Debug, Default)]
 pub(super) struct Board {

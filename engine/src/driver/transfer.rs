@@ -1,6 +1,7 @@
 //! One write or read of the log, and what a device does with it.
 
 use std::io::{self, IoSlice};
+use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -91,36 +92,62 @@ impl ExtentWrite {
 /// A piece of the log to be read.
 #[derive(Debug)]
 pub(super) struct LogRead {
-    pub(super) id: LogReadId,
+    id: LogReadId,
     pub(super) file: Arc<SegmentFile>,
-    pub(super) offset: u64,
-    pub(super) memory: AlignedBuf,
+    offset: u64,
+    memory: AlignedBuf,
+    /// Invariant: whole blocks, and less than all as long as it is under way.
+    done_bytes: usize,
+    part_bytes_max: usize,
 }
 
 impl LogRead {
     pub(super) fn new(id: LogReadId, file: Arc<SegmentFile>, offset: u64, len: u32) -> Self {
         let len = usize::try_from(len).expect("32 bits fit");
         assert!(len > 0 && len.is_multiple_of(BLOCK_BYTES), "reads are whole blocks");
-        Self { id, file, offset, memory: AlignedBuf::zeroed(len) }
+        Self { id, file, offset, memory: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
+    }
+
+    /// The same in small parts, one after the other: a write that comes meanwhile waits for one of them, and not for all.
+    pub(super) fn in_parts(self) -> Self {
+        Self { part_bytes_max: PART_BYTES_MAX, ..self }
+    }
+
+    /// What the device is asked for next: where that is in the file, and where it goes.
+    pub(super) fn part(&mut self) -> (u64, &mut [u8]) {
+        let left = &mut self.memory.as_mut_slice()[self.done_bytes..];
+        let bytes = left.len().min(self.part_bytes_max);
+        (self.offset + self.done_bytes as u64, &mut left[..bytes])
+    }
+
+    /// The device has answered for that part, with so many bytes: this goes on, or is over.
+    pub(super) fn part_ended(mut self, got: io::Result<usize>) -> ControlFlow<Completion, Self> {
+        let asked = self.part().1.len();
+        let read = got.and_then(|got| if got == asked { Ok(()) } else { Err(short(got, asked)) });
+        self.done_bytes += asked;
+        if read.is_ok() && self.done_bytes < self.memory.capacity() {
+            return ControlFlow::Continue(self);
+        }
+        ControlFlow::Break(self.ended(read))
     }
 
     /// Reads on the calling thread.
     pub(super) fn perform(mut self) -> Completion {
-        let read = self.file.file.read_exact_at(self.memory.as_mut_slice(), self.offset);
-        #[cfg(feature = "faults")]
-        let read = self.with_fault(read);
-        self.ended(read)
-    }
-
-    #[cfg(feature = "faults")]
-    fn with_fault(&self, read: io::Result<()>) -> io::Result<()> {
-        let asked = self.memory.as_slice().len();
-        let got = faults::blocking(Point::Read, read.map(|()| asked))?;
-        if got == asked { Ok(()) } else { Err(short(got, asked)) }
+        let file = Arc::clone(&self.file);
+        loop {
+            let (offset, memory) = self.part();
+            let got = file.file.read_exact_at(memory, offset).map(|()| memory.len());
+            #[cfg(feature = "faults")]
+            let got = faults::blocking(Point::Read, got);
+            match self.part_ended(got) {
+                ControlFlow::Continue(rest) => self = rest,
+                ControlFlow::Break(ended) => return ended,
+            }
+        }
     }
 
     /// How its end is told.
-    pub(super) fn ended(self, read: io::Result<()>) -> Completion {
+    fn ended(self, read: io::Result<()>) -> Completion {
         let place = format!("at {} of {}", self.offset, self.file.path.display());
         let result = match read {
             Ok(()) => Ok(Bytes::from_owner(self.memory)),
@@ -153,3 +180,7 @@ pub(super) trait Device {
     /// Work that was taken and not handed back.
     fn in_flight(&self) -> usize;
 }
+
+/// A device takes some 0.1 ms for it, and is nearly as fast as with larger ones.
+const PART_BYTES_MAX: usize = 256 << 10;
+const _: () = assert!(PART_BYTES_MAX.is_multiple_of(BLOCK_BYTES));

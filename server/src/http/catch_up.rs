@@ -1,5 +1,5 @@
-//! How fast sessions get what was written before they came (`--catch-up-rate`). A disk that is read as fast as it goes lets writes wait, however
-//! few reads are under way: only pauses help.
+//! How fast sessions get what was written before they came, while anybody appends (`--catch-up-rate`). A thread or a disk that serves them as
+//! fast as it goes lets appends wait, however few reads are under way: only pauses help (docs/adr/0029).
 //!
 //! Every session reaches the tail all the same, and none is silent for so long that its client gives up.
 

@@ -352,9 +352,14 @@ impl Cursor {
         if self.at_tail() {
             self.catch_up = None;
         }
-        let (catch_up, now) = (self.catch_up.as_ref().filter(|_| !reply.batches.is_empty())?, Instant::now());
+        let (catch_up, now) = (self.paced().filter(|_| !reply.batches.is_empty())?, Instant::now());
         let turn = catch_up.got(now, reply.batches.iter().map(batch_bytes).sum(), progress(reply));
         (turn > now).then_some(turn)
+    }
+
+    /// Nobody is held back for appends that do not come.
+    fn paced(&self) -> Option<&CatchUp> {
+        self.catch_up.as_ref().filter(|_| self.store.has_appends())
     }
 
     const fn at_tail(&self) -> bool {
@@ -368,7 +373,7 @@ impl Cursor {
 
     /// Asks for what comes next, if the lane has room.
     fn go_on(&mut self) {
-        if self.catch_up.is_some() {
+        if self.paced().is_some() {
             // One batch at a time.
             self.state = State::Catching;
         } else if !self.at_tail() {

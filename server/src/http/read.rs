@@ -149,8 +149,9 @@ pub(crate) async fn open(
     not_deleting(basin)?;
     let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &config));
     let (shard, target) = caller.back.router.target(basin, stream);
-    // A session begins with little where many read.
-    let ahead = if purpose == Purpose::Sessions { party.charge_spare(purpose, READ_BYTES_MAX) } else { None };
+    // A session begins with little where many read, or somebody appends.
+    let reads_ahead = purpose == Purpose::Sessions && !caller.back.store.has_appends();
+    let ahead = if reads_ahead { party.charge_spare(purpose, READ_BYTES_MAX) } else { None };
     let (charge, batches) = match ahead {
         Some(charge) => (charge, READ_BATCHES),
         None => (party.charge_soon(purpose, BATCH_BYTES_MAX).await?, 1),
