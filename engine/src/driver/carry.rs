@@ -386,7 +386,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             match mail {
                 Mail::Replica(group, message, frames) => {
                     if !frames.is_empty() {
-                        inbox.appended(now.mono_us);
+                        inbox.appends.came(now.mono_us);
                     }
                     step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
                 }
@@ -424,7 +424,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 if let Op::CancelFollow(token) = request.op {
                     cancelled.push((request.reply_to.front, token));
                 } else if let Op::Append(_) = request.op {
-                    inbox.appended(now.mono_us);
+                    inbox.appends.came(now.mono_us);
                 }
                 measure.step(machine, now, Event::Request(request), effects);
                 taken += 1;

@@ -13,13 +13,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use model::{GroupId, ShardId};
 use replication::ReplicaId;
 
+use super::appends::Appends;
 use super::clock::Clock;
 use super::doorbell::Doorbell;
 use super::peers::{Heard, PeerLanes};
@@ -86,8 +87,8 @@ pub(super) struct Inbox {
     pub(super) drain: AtomicBool,
     /// The thread shall end.
     pub(super) stop: AtomicBool,
-    /// Until when more appends are expected, on the clock of the node.
-    appends_until_us: AtomicU64,
+    /// Whether more appends are expected.
+    pub(super) appends: Appends,
 }
 
 impl Inbox {
@@ -101,18 +102,8 @@ impl Inbox {
             tiered: SegQueue::new(),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
-            appends_until_us: AtomicU64::new(0),
+            appends: Appends::default(),
         })
-    }
-
-    /// The shard has taken an append, of a client or of another node.
-    pub(super) fn appended(&self, now_us: u64) {
-        self.appends_until_us.store(now_us + APPENDS_GO_ON_US, Ordering::Relaxed);
-    }
-
-    /// Whether it has done so a moment ago: then the next one should find disk and threads free.
-    pub(super) fn has_appends(&self, now_us: u64) -> bool {
-        now_us < self.appends_until_us.load(Ordering::Relaxed)
     }
 
     /// Whether there is anything to take. `drain` counts until the shard was told, which its caller knows.
@@ -379,7 +370,7 @@ impl FrontPort {
     #[must_use]
     pub fn has_appends(&self) -> bool {
         let now_us = self.now_us();
-        self.lanes.iter().any(|lane| lane.shard.has_appends(now_us))
+        self.lanes.iter().any(|lane| lane.shard.appends.go_on(now_us))
     }
 
     /// Requests that may be sent to a shard before its lane is full.
@@ -451,8 +442,6 @@ impl PortLane {
 
 /// Answers that a front takes from one shard at a time.
 pub const DRAIN_MAX: usize = 1024;
-/// Appends are said to go on for so long after the last one.
-const APPENDS_GO_ON_US: u64 = 1_000_000;
 /// Messages between groups that wait at one shard.
 const MESSAGES_MAX: usize = 65_536;
 /// Work of the housekeeper that ended and that the shard has not seen: as much as it takes.

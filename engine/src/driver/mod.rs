@@ -5,9 +5,10 @@
 //! `threads` (blocking system calls); what they share is `carry`. Two things end the process at once, each with its own exit status: a write or sync that failed
 //! ([`EXIT_DEVICE`]) and a panic on a thread of a shard ([`EXIT_PANIC`]).
 //!
-//! Floors inside: `clock`, `doorbell`, `faults`, `files`, `device`, `guard` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
+//! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
 //! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads` < `node`.
 
+mod appends;
 mod basins;
 mod carry;
 #[cfg(test)]

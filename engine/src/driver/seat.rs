@@ -41,7 +41,7 @@ impl Shared {
     /// Whether appends go on, at any shard: all have the same disk.
     pub(super) fn has_appends(&self) -> bool {
         let now_us = self.clock.mono_us();
-        self.inboxes.iter().any(|inbox| inbox.has_appends(now_us))
+        self.inboxes.iter().any(|inbox| inbox.appends.go_on(now_us))
     }
 }
 

@@ -1,0 +1,53 @@
+//! Whether appends go on: then the next one should find disk and threads free, and who reads old records steps back (docs/adr/0029).
+//!
+//! They go on for some times as long as the pauses between them were. So a trickle counts all the time, and a load that has ended soon no more.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Those of one shard, which alone writes here. Times are on the clock of the node.
+#[derive(Debug, Default)]
+pub(super) struct Appends {
+    last_us: AtomicU64,
+    until_us: AtomicU64,
+}
+
+impl Appends {
+    /// The shard has taken one, of a client or of another node.
+    pub(super) fn came(&self, now_us: u64) {
+        let pause_us = now_us.saturating_sub(self.last_us.load(Ordering::Relaxed));
+        self.last_us.store(now_us, Ordering::Relaxed);
+        let until_us = now_us + (PAUSES * pause_us).clamp(GO_ON_US_MIN, GO_ON_US_MAX);
+        self.until_us.store(until_us.max(self.until_us.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    /// Whether another one is expected.
+    pub(super) fn go_on(&self, now_us: u64) -> bool {
+        now_us < self.until_us.load(Ordering::Relaxed)
+    }
+}
+
+const PAUSES: u64 = 4;
+/// A client that stands still for a moment has not ended.
+const GO_ON_US_MIN: u64 = 50_000;
+/// Rarer appends hold nobody back all the time.
+const GO_ON_US_MAX: u64 = 1_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The last millisecond in which they go on, after appends at these.
+    fn end_ms(times_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
+        let appends = Appends::default();
+        times_ms.into_iter().for_each(|at_ms| appends.came(at_ms * 1000));
+        (0..20_000).rfind(|at_ms| appends.go_on(at_ms * 1000))
+    }
+
+    #[test]
+    fn appends_go_on_for_as_long_as_their_pauses_let_expect() {
+        assert_eq!(end_ms([]), None);
+        assert_eq!(end_ms(5000..=9000), Some(9049), "a load that has ended");
+        assert_eq!(end_ms((5000..=9000).step_by(100)), Some(9399), "a trickle");
+        assert_eq!(end_ms([5000, 5001, 5200, 5201, 7000, 7001]), Some(7999), "bursts");
+    }
+}
