@@ -16,7 +16,8 @@ impl Appends {
     pub(super) fn came(&self, now_us: u64) {
         let pause_us = now_us.saturating_sub(self.last_us.load(Ordering::Relaxed));
         self.last_us.store(now_us, Ordering::Relaxed);
-        let until_us = now_us + (PAUSES * pause_us).clamp(GO_ON_US_MIN, GO_ON_US_MAX);
+        let expected_us = if pause_us < GO_ON_US_MAX { PAUSES * pause_us } else { 0 };
+        let until_us = now_us + expected_us.clamp(GO_ON_US_MIN, GO_ON_US_MAX);
         self.until_us.store(until_us.max(self.until_us.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 
@@ -29,7 +30,7 @@ impl Appends {
 const PAUSES: u64 = 4;
 /// A client that stands still for a moment has not ended.
 const GO_ON_US_MIN: u64 = 50_000;
-/// Rarer appends hold nobody back all the time.
+/// A longer pause lets nothing expect: such rare appends hold nobody back.
 const GO_ON_US_MAX: u64 = 1_000_000;
 
 #[cfg(test)]
@@ -46,8 +47,9 @@ mod tests {
     #[test]
     fn appends_go_on_for_as_long_as_their_pauses_let_expect() {
         assert_eq!(end_ms([]), None);
-        assert_eq!(end_ms(5000..=9000), Some(9049), "a load that has ended");
+        assert_eq!(end_ms(5000..=5100), Some(5149), "a load that has ended");
         assert_eq!(end_ms((5000..=9000).step_by(100)), Some(9399), "a trickle");
-        assert_eq!(end_ms([5000, 5001, 5200, 5201, 7000, 7001]), Some(7999), "bursts");
+        assert_eq!(end_ms([5000, 5001, 5500, 5501]), Some(6499), "bursts");
+        assert_eq!(end_ms([5000, 7000, 9000]), Some(9049), "too rare");
     }
 }
