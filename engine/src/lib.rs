@@ -8,10 +8,6 @@ pub mod event;
 pub mod format;
 pub mod log;
 pub mod metadata;
-#[cfg(not(feature = "mutations"))]
-mod mutation;
-#[cfg(feature = "mutations")]
-pub mod mutation;
 pub mod read;
 pub mod shard;
 pub mod stream;

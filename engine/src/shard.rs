@@ -89,6 +89,7 @@ use std::fmt::Display;
 
 use model::config::MeteredClass;
 use model::limits::BATCH_RECORDS_MAX;
+use model::mutation::planted;
 use model::{Routes, ShardId};
 pub use replication::Voters;
 use table::TableId;
@@ -100,7 +101,6 @@ pub use crate::log::recovery::{CheckpointCopy, LogImage};
 use crate::log::space::Space;
 use crate::log::writer::{LogWriter, seal_bytes_max};
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::mutation::planted;
 use crate::read::cache::TailCache;
 use crate::read::trimmed::Trimmed;
 use crate::read::waiters::{Waiter, Waiters};

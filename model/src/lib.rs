@@ -10,6 +10,7 @@ pub mod forwarded;
 pub mod info;
 pub mod lease;
 pub mod limits;
+pub mod mutation;
 pub mod name;
 pub mod operation;
 pub mod placement;

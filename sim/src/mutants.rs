@@ -1,4 +1,4 @@
-//! The test of the simulator itself: each bug of `engine::mutation` is switched on, and some seed must break a rule.
+//! The test of the simulator itself: each bug of `model::mutation` is switched on, and some seed must break a rule.
 //!
 //! A seed counts only if the code without the bug lives through it. So what is told as caught is caught by the bug, and
 //! the control run is the same seeds over the same code.
@@ -12,7 +12,8 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use engine::mutation::{Mutation, choose};
+
+use model::mutation::{Mutation, choose};
 
 use crate::cluster;
 use crate::coverage::Fault;
@@ -266,7 +267,7 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
     let mut text =
         String::from("| name | bug | where | seeds | simulated minutes | by the rule |\n|---|---|---|---:|---:|---|\n");
     for (mutation, verdict) in results {
-        let _ = write!(text, "| `{}` | {} | `engine/src/{}` | ", mutation.name(), mutation.bug(), mutation.file());
+        let _ = write!(text, "| `{}` | {} | `{}` | ", mutation.name(), mutation.bug(), mutation.file());
         let _ = match verdict {
             Verdict::Caught(caught) => {
                 let Caught { seeds, simulated_us, rule, .. } = caught;
@@ -339,3 +340,7 @@ const CLUSTER_NODES: u16 = 3;
 const WHAT_SHOWN: usize = 140;
 /// The quick run gives each bug so many seeds at least: a change of the code shifts what a seed does.
 const SEEDS_MIN: u64 = 20;
+
+#[cfg(test)]
+#[path = "mutants_tests.rs"]
+mod tests;

@@ -9,9 +9,10 @@
 //! the extents, so that a stale one is never taken for a continuation. `durable_lsn` says which earlier extents were
 //! durable when this one was built: a bad extent below it is corrupt, one at or above it may be torn.
 
+use model::mutation::planted;
+
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameHeader, NotAFrame};
 use crate::format::place::{LogEnd, Lsn, round_up};
-use crate::mutation::planted;
 
 /// The header of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

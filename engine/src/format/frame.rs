@@ -8,10 +8,9 @@
 //! A frame can be read and proved on its own, so a read of one stream need not read its neighbours' payloads. It names no
 //! place, so that another log can have it byte for byte. What few frames have lies behind the header: `format::batch`.
 
+use model::mutation::planted;
 use model::stored::PayloadKind;
 use model::{GroupId, Position, StreamId};
-
-use crate::mutation::planted;
 
 /// What a frame holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

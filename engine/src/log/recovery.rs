@@ -7,6 +7,7 @@
 use std::fmt;
 use std::ops::Range;
 
+use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
 
 use table::TableInfo;
@@ -16,7 +17,6 @@ use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::segment::SegmentHeader;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 
 /// The bytes of a shard's log as they are found at start.
 pub trait LogImage {

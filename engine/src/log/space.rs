@@ -9,8 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use model::mutation::{Mutation, planted};
+
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 
 /// The segments of one log.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 
 use crate::format::entry::{ENTRY_BYTES, HARD_STATE_BYTES};
 use crate::format::extent::ExtentHeader;
@@ -16,7 +17,6 @@ use crate::log::buffer::BufferPool;
 use crate::log::extent::OpenExtent;
 use crate::log::space::Space;
 use crate::log::{Geometry, Lsn};
-use crate::mutation::{Mutation, planted};
 
 /// An extent on its way to the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use model::Position;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, FRAME_PAYLOAD_BYTES_MAX};
+use model::mutation::{Mutation, planted};
 use model::stored::StoredRecords;
 use smallvec::SmallVec;
 
 use crate::event::{ReadBatch, ReadLimits};
 use crate::format::batch::{BatchPayload, UnknownBatch};
 use crate::format::frame::{FLAG_SPARSE, FrameHeader};
-use crate::mutation::{Mutation, planted};
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// Whether the collector wants more.

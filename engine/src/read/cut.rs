@@ -1,6 +1,7 @@
 //! Makes a chunk for the tier of what a group has in a segment: the rows of its table say where that is.
 
 use bytes::Bytes;
+use model::mutation::planted;
 use table::{Block, BlockAt, FileId, Key, Place, Row, Step, Table, Union};
 use tiering::{Chunk, ChunkBuilder, merge};
 
@@ -8,7 +9,6 @@ use crate::format::extent::prove_from;
 use crate::format::frame::{FrameHeader, LOST};
 use crate::log::tier::{Cut, Merge, Stored, WriteThrough};
 use crate::log::{BLOCK_BYTES, Lsn};
-use crate::mutation::planted;
 use crate::read::whole::{frames_of, remains_of};
 
 impl Merge {

@@ -2,12 +2,12 @@
 //! walks says how far, and how many frames he may look at.
 
 use bytes::Bytes;
+use model::mutation::planted;
 use model::{GroupId, StreamId};
 
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameHeader, FrameKind, NotAFrame};
 use crate::log::{BLOCK_BYTES, Lsn};
-use crate::mutation::planted;
 
 /// What comes next in a piece of the log.
 #[derive(Debug)]

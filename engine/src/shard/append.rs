@@ -1,10 +1,10 @@
 //! Appends: resolve, admit, stage; and how a missing stream comes to be.
 
+use model::mutation::{Mutation, planted};
 use model::record::Command;
 use model::{Batch, Failure, FencingToken, Rejected, StreamId, Unavailable};
 
 use crate::event::{Append, Effects, Now, Origin, Reply, ReplyTo, StreamSpec, Target};
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::group::Ticket;
 use crate::shard::stage::Answer;

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Failure;
+use model::mutation::planted;
 
 use crate::event::{Effects, Reply, ReplyTo};
-use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::follow::not_leading;
 

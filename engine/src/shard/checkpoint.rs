@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, ShardId, TokenId};
 use replication::HardState;
 
@@ -22,7 +23,6 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
 use crate::metadata::Basin;
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::control::METADATA;
 use crate::shard::copy::CopyState;

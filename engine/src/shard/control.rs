@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use model::config::{BasinConfig, BasinReconfiguration, ResolvedStreamConfig, StreamConfig, StreamReconfiguration};
+use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, Failure, GroupId, Rejected};
 
 use crate::event::{
     BasinInfo, Effect, Effects, GroupMessage, Now, Provision, Reply, ReplyTo, StreamInfo, StreamSpec, Target,
 };
 use crate::metadata::Basin;
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::append::{Place, Purpose, Refusal, deleting, not_found};
 use crate::shard::group::Ticket;

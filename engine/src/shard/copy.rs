@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::mutation::planted;
 use model::{GroupId, Position, StreamId};
 use replication::{HardState, ReplicaId, Restored};
 
@@ -30,7 +31,6 @@ use crate::format::extent::prove_from;
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::format::peer::{Copy, Cursor};
 use crate::log::{Lsn, SegmentNo};
-use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::checkpoint::{get_basin_rows, get_rows, get_tiered, get_tokens};
 use crate::shard::group::{Group, GroupLog, UNPLACED};

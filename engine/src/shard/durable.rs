@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
 
 use crate::event::{Appended, Effect, Effects, Now, Reply};
 use crate::log::Lsn;
-use crate::mutation::{Mutation, planted};
 use crate::read::trimmed::GRACE_US;
 use crate::shard::Shard;
 use crate::shard::append::full_bytes;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use model::mutation::Mutation;
 use model::{GroupId, StreamId};
 use table::{Block, BlockAt, Goal, Lookup, Row, Seek, Step};
 
 use crate::event::{Effects, Now};
 use crate::log::SegmentNo;
-use crate::mutation::Mutation;
 use crate::shard::Shard;
 use crate::shard::read::Waiting;
 use crate::shard::state::now_s;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use model::Unavailable;
+use model::mutation::planted;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
-use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::follow::not_leading;
 use crate::shard::group::{Group, LogEntry};

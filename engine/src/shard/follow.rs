@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::{GroupId, Unavailable};
 use replication::{Descriptor, EntryHead, HardState, Message, MessageKind, Output, Persist, ReplicaId};
 
@@ -20,7 +21,6 @@ use crate::format::extent::{ProvedFrame, prove_from};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::format::place::{LogEnd, round_up};
 use crate::log::{BLOCK_BYTES, Lsn};
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::barrier::Barrier;
 use crate::shard::behind::Behind;

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, StreamId, StreamName};
 use replication::{Descriptor, EntryHead, HardState, Replica, ReplicaId};
 use smallvec::{SmallVec, smallvec};
@@ -18,7 +19,6 @@ use crate::metadata::ahead::{BasinsAhead, TokensAhead};
 use crate::metadata::drops::Drops;
 use crate::metadata::tokens::Tokens;
 use crate::metadata::{Basin, Metadata};
-use crate::mutation::{Mutation, planted};
 use crate::shard::askers::Askers;
 use crate::shard::follow::not_leading;
 use crate::shard::kept::{Kept, Written};

@@ -4,11 +4,11 @@
 //! Whether a lease has run out is looked at when somebody asks: an idle one costs no timer.
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::record::{BatchBuilder, Span};
 use model::{Batch, FencingToken};
 
 use crate::event::{Effects, LeaseInfo, LeaseRequest, Now, Reply, ReplyTo, Target};
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::append::{Place, Purpose, Refusal};
 use crate::shard::group::Ticket;

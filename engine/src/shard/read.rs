@@ -3,6 +3,7 @@
 mod waiting;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::{Failure, Position};
 use replication::ReplicaId;
 use smallvec::SmallVec;
@@ -14,7 +15,6 @@ use crate::event::{
 use crate::format::batch::UnknownBatch;
 use crate::format::frame::{FrameHeader, TIERED};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 use crate::read::begin::begin;
 use crate::read::collect::Collector;
 use crate::read::spans::{Ended, Source, gather};

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::limits::BATCH_RECORDS_MAX;
+use model::mutation::{Mutation, planted};
 use table::{Edit, FileId, Manifest, Set, Table, TableInfo};
 
 use crate::format::checkpoint::TieredSegments;
@@ -10,7 +11,6 @@ use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan
 use crate::log::space::Space;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 use crate::read::cache::TailCache;
 use crate::read::trimmed::Trimmed;
 use crate::read::waiters::Waiters;

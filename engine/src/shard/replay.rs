@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
+use model::mutation::{Mutation, planted};
 use model::stored::StoredRecords;
 use model::{GroupId, Position, StreamId};
 use replication::{Descriptor, HardState, Output, Replica, Restored, Voters};
@@ -17,7 +18,6 @@ use crate::log::recovery::{CheckpointCopy, Damage, LogImage, ProvedExtent, ScanE
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
-use crate::mutation::{Mutation, planted};
 use crate::shard::checkpoint::Loaded;
 use crate::shard::control::METADATA;
 use crate::shard::group::{Group, GroupLog, LogEntry, Spans};

@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use model::mutation::planted;
 use replication::{Message, MessageKind, ReplicaId};
 
 use crate::event::Now;
-use crate::mutation::planted;
 use crate::shard::Shard;
 use crate::shard::append::Purpose;
 use crate::shard::group::Group;

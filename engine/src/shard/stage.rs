@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::stored::{self, PayloadKind};
 use model::{Batch, StreamId};
 use replication::{Descriptor, EntryHead, Output, Persist, Replica};
@@ -13,7 +14,6 @@ use crate::format::frame::{FLAG_COMMANDS, FrameHeader, FrameKind};
 use crate::log::Lsn;
 use crate::log::extent::PutFrame;
 use crate::log::writer::LogWriter;
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::group::{LogEntry, Spans};
 use crate::shard::state::now_s;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use model::mutation::planted;
 use model::{BasinId, BasinName, GroupId, StreamId};
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, TokenChange};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;
-use crate::mutation::planted;
 use crate::read::trimmed::Trim;
 use crate::shard::group::Group;
 use crate::shard::tier::Ends;

@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
 use table::{Block, BlockAt, BlockCache, Edit, FileId, Lookup, Manifest, Seek, Set, Table, TableId};
 
 use self::sweep::Sweep;
 use crate::event::{Effect, Effects, LogReadId, MergeJob, Now, TableDone, TableJob};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::read::Waiting;
 use crate::shard::work::{LEFT, StepKind};

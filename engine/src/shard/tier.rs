@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::mutation::{Mutation, planted};
 use model::{Failure, GroupId, Unavailable};
 use smallvec::SmallVec;
 use table::{Key, Row};
@@ -29,7 +30,6 @@ use crate::format::extent::prove_from;
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier::{Cut, Lent, Stored, TierDone, TierJob};
-use crate::mutation::{Mutation, planted};
 use crate::read::cut::row_of;
 use crate::shard::append::full_bytes;
 use crate::shard::borrow::Mender;

@@ -1,9 +1,9 @@
 //! What is done without being asked: expiry, deletion of empty streams, purges, idle extents.
 
+use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, StreamId};
 
 use crate::event::{Effect, Effects, Now};
-use crate::mutation::{Mutation, planted};
 use crate::shard::control::METADATA;
 use crate::shard::state::now_s;
 use crate::shard::work::STAGED;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use model::limits::TOKENS_MAX;
+use model::mutation::{Mutation, planted};
 use model::{AccessToken, Rejected, TokenId, Unavailable};
 
 use crate::event::{Effect, Effects, LastAdministrator, Now, Reply, ReplyTo, TokenChange};
-use crate::mutation::{Mutation, planted};
 use crate::shard::Shard;
 use crate::shard::append::Purpose;
 use crate::shard::control::{METADATA, in_metadata};

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use model::StreamId;
+use model::mutation::planted;
 
 use crate::event::{AppendTimes, Appended, Effects, Now, Op, Reply, ReplyTo, Request};
-use crate::mutation::planted;
 use crate::shard::group::Group;
 use crate::shard::stage::{Answer, Staged};
 use crate::shard::{Shard, log_bytes_max};

@@ -3,9 +3,9 @@
 
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::limits::BATCH_RECORDS_MAX;
+use model::mutation::{Mutation, planted};
 use model::{Batch, Command, FencingToken, Position, Rejected};
 
-use crate::mutation::{Mutation, planted};
 use crate::stream::ahead::View;
 
 /// The conditions of one append.

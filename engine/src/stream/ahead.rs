@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use model::config::ResolvedStreamConfig;
+use model::mutation::{Mutation, planted};
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
-use crate::mutation::{Mutation, planted};
 use crate::stream::catalog::{Catalog, place_of};
 use crate::stream::lease::{Held, Lease};
 use crate::stream::op::BatchOp;

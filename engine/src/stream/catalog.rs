@@ -5,9 +5,9 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
+use model::mutation::Mutation;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
-use crate::mutation::Mutation;
 use crate::stream::state::Stream;
 
 /// All streams of a group.

@@ -5,12 +5,12 @@
 //! busy stream has an entry per window; a quiet one an entry per frame. When the table of a segment is there, its entries leave
 //! memory: of what is *cold* a stream remembers in which segments it is, and how much.
 
+use model::mutation::{Mutation, planted};
 use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
 use table::{FileId, Key, Place, Row};
 
 use crate::log::{Geometry, Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 use crate::stream::op::BatchOp;
 
 /// Frames of one stream that lie close together in one segment.

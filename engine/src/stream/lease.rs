@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use model::StreamId;
 use model::lease::{LeaseDuration, LeaseHolder};
+use model::mutation::{Mutation, planted};
 
 use crate::event::LeaseInfo;
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::mutation::{Mutation, planted};
 
 /// A lease that somebody holds.
 #[derive(Debug, Clone, PartialEq, Eq)]

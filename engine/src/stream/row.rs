@@ -10,11 +10,11 @@
 //! ```
 
 use model::config::StreamConfig;
+use model::mutation::{Mutation, planted};
 use model::{BasinId, FencingToken, Position, StreamId, StreamName};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::place::{Lsn, SegmentNo};
-use crate::mutation::{Mutation, planted};
 use crate::stream::index::{Cold, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
 use crate::stream::op::{get_cipher, get_stream_config, put_cipher, put_stream_config};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use model::config::{Cipher, ResolvedStreamConfig};
+use model::mutation::{Mutation, planted};
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
-use crate::mutation::{Mutation, planted};
 use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;

@@ -1,11 +1,11 @@
 //! Readers that wait at the end of a stream, and when they wait no more.
 
+use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
 
 use super::{Came, PendingRead, Waiting};
 use crate::event::{Effects, Follow, Now, Reply, ReplyTo};
 use crate::log::Lsn;
-use crate::mutation::{Mutation, planted};
 use crate::read::waiters::Waiter;
 use crate::shard::Shard;
 use crate::shard::answer::busy;

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use model::mutation::Mutation;
 use table::{Block, BlockAt, Row, Step, TableId, Union};
 
 use super::{RETRY_US, SWEEP_LOOKS, TABLE_BLOCK_BYTES, Tables, Whose};
 use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
-use crate::mutation::Mutation;
 use crate::shard::Shard;
 use crate::shard::append::full_bytes;
 use crate::shard::cleaner::{Gathering, Live};

@@ -14,11 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::mutation::planted;
 use model::{GroupId, StreamId};
 use tiering::{Change, Chunk, ChunkId, Slice};
 
 use crate::event::{Effect, Effects, Looked, Now, TierJob};
-use crate::mutation::planted;
 use crate::shard::group::Group;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;

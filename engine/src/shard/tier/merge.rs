@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use model::StreamId;
+use model::mutation::Mutation;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effect, Effects, Merge, Now, TierJob};
-use crate::mutation::Mutation;
 use crate::shard::timer::earliest;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::{ControlOp, MERGED};

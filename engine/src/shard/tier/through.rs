@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::config::{BasinConfig, MeteredClass, ResolvedStreamConfig};
+use model::mutation::planted;
 use model::{BasinId, BasinInfo, BasinName, GroupId, StreamId, Unavailable};
 use smallvec::SmallVec;
 use table::Row;
@@ -24,7 +25,6 @@ use crate::format::checkpoint::{PieceKind, Pieces};
 use crate::format::codec::Writer;
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
-use crate::mutation::planted;
 use crate::read::cut::row_of;
 use crate::shard::append::Place;
 use crate::shard::fate::unheard;

@@ -1,11 +1,11 @@
 //! Planted bugs are where they say, and one at a time.
 
-use super::*;
+use model::mutation::{Mutation, choose};
 
 #[test]
 fn each_is_planted_in_the_file_it_names() {
     for mutation in Mutation::ALL {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(mutation.file());
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(mutation.file());
         let source = std::fs::read_to_string(&path).expect("the file it names");
         let forms = [format!("Mutation::{mutation:?}.is_on()"), format!("{mutation:?} =>")];
         assert!(forms.iter().any(|form| source.contains(form)), "{mutation:?} is not in {path:?}");
