@@ -142,28 +142,42 @@ fn a_group_moves_only_to_a_node_that_is_there_or_stays() {
     assert!(matches!(answer(1), Some(Reply::Failed(_))), "it is about to go: nobody is told that it stays");
 }
 
+/// An append is acknowledged since both others have it. The leader's own write does not end.
+fn append_on_others(leader: &mut Rig) {
+    leader.to_peers.clear();
+    let token = leader.send(Op::Append(append_op("s", batch(&[b"0"]))));
+    leader.step(Event::BurstEnd);
+    let (group, sent, _) = said(leader, MessageKind::Append);
+    let has = Message { index: sent.index + 1, ..Message::new(MessageKind::Appended, sent.term) };
+    for from in [2, 3].map(ReplicaId) {
+        let message = PeerMessage::Consensus(has.clone());
+        leader.step(Event::Peer { from, group, message, frames: Vec::new().into() });
+    }
+    assert!(matches!(leader.replies.remove(&token), Some(Reply::Appended(_))));
+}
+
+#[test]
+fn a_leader_whose_disk_stands_still_hands_over_to_a_node_that_has_just_begun() {
+    let mut pair = Pair::new();
+    assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
+    let leader = &mut pair.0[0];
+    append_on_others(leader);
+    for _ in 0..4 {
+        leader.now.mono_us += 110_000;
+        leader.step(Event::Timer);
+        leader.step(Event::BurstEnd);
+    }
+    let stands = |message: &PeerMessage| matches!(message, PeerMessage::Consensus(it) if it.kind == MessageKind::Stand);
+    assert!(leader.to_peers.iter().any(|(_, _, message, _)| stands(message)));
+}
+
 #[test]
 fn a_leader_whose_disk_stands_still_acknowledges_many_appends_that_the_others_have() {
     let mut pair = Pair::new();
     let append = || Op::Append(append_op("s", batch(&[b"0"])));
     assert!(matches!(pair.ask(append()), Some(Reply::Appended(_))));
     let leader = &mut pair.0[0];
-    for _ in 0..crate::log::writer::IN_FLIGHT_MAX {
-        leader.to_peers.clear();
-        let token = leader.send(append());
-        leader.step(Event::BurstEnd);
-        let (group, sent, _) = said(leader, MessageKind::Append);
-        let has = Message { index: sent.index + 1, ..Message::new(MessageKind::Appended, sent.term) };
-        for from in [2, 3].map(ReplicaId) {
-            leader.step(Event::Peer {
-                from,
-                group,
-                message: PeerMessage::Consensus(has.clone()),
-                frames: Vec::new().into(),
-            });
-        }
-        assert!(matches!(leader.replies.remove(&token), Some(Reply::Appended(_))));
-    }
+    (0..crate::log::writer::IN_FLIGHT_MAX).for_each(|_| append_on_others(leader));
     let writes_count = leader.writes.len();
     leader.send(append());
     leader.step(Event::BurstEnd);

@@ -292,11 +292,17 @@ impl Shard {
         let Group { replica, lead, .. } = &mut self.state.groups[at];
         let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home);
         let Voters { me, .. } = self.config.voters;
-        let is_able = |id: &ReplicaId| {
-            replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX) && self.peers.handover.is_steady(now, *id)
-        };
+        let handover = &self.peers.handover;
+        let is_near = |id: &ReplicaId| replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
+        let is_able = |id: &ReplicaId| is_near(id) && handover.is_steady(now, *id);
+        let others = || self.config.voters.voting().filter(|id| *id != me);
+        if self.peers.own_disk.stands_still(now) {
+            // Any node is better than this one, though it has just begun, or had a bad moment itself.
+            let there = others().filter(|id| is_near(id) && handover.is_there(now.mono_us, *id));
+            return there.min_by_key(|id| handover.heard[id].since_us);
+        }
         if leads_badly {
-            return self.config.voters.voting().filter(|id| *id != me).find(is_able);
+            return others().find(is_able);
         }
         let wanted = wanted.filter(|_| !is_kept)?;
         let is_voter = self.config.voters.voting().any(|id| id == wanted);

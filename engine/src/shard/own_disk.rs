@@ -12,6 +12,8 @@ pub(crate) struct OwnDisk {
     late_count: u64,
     looked_us: u64,
     slow_until_us: u64,
+    /// When it was last found to stand still.
+    stalled_us: Option<u64>,
     full_since_us: Option<u64>,
     /// When it was last found slow or full.
     bad_us: Option<u64>,
@@ -29,8 +31,13 @@ impl OwnDisk {
     /// An entry that others have is not durable here after so long.
     pub(crate) fn waits(&mut self, now: Now, us: u64) {
         if us >= STALL_US {
-            self.slow_until_us = now.mono_us + SLOW_US;
+            (self.stalled_us, self.slow_until_us) = (Some(now.mono_us), now.mono_us + SLOW_US);
         }
+    }
+
+    /// Whether it was found to stand still just now.
+    pub(crate) fn stands_still(&self, now: Now) -> bool {
+        self.stalled_us == Some(now.mono_us)
     }
 
     /// Whether its log takes no appends now.
