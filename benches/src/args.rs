@@ -30,7 +30,7 @@ pub struct BenchArgs {
     /// How long each repetition measures, e.g. `10` or `500ms` [default: 10s, with --quick 2s].
     #[arg(long, value_parser = parse_duration)]
     pub duration: Option<Duration>,
-    /// Appends in flight, in total.
+    /// Appends in flight, in total; of `catch-up`, sessions that read a part of the stream each.
     #[arg(long, value_parser = parse_count)]
     pub concurrency: Option<usize>,
     /// Bytes of a record's body.

@@ -15,9 +15,9 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// At the start of the stream.
-    pub(crate) const fn whole_stream(body_crcs: Vec<u32>) -> Self {
-        Self { next: 0, body_crcs }
+    /// At this number.
+    pub(crate) const fn from(next: u64, body_crcs: Vec<u32>) -> Self {
+        Self { next, body_crcs }
     }
 
     /// Number of the record that would come next.
@@ -60,13 +60,13 @@ mod tests {
     #[test]
     fn a_reader_notices_a_gap_a_double_and_a_change() {
         let crcs = || vec![crc32c::crc32c(b"a"), crc32c::crc32c(b"b")];
-        let mut good = Check::whole_stream(crcs());
+        let mut good = Check::from(0, crcs());
         for part in [batch(&[(0, b'a'), (1, b'b'), (2, b'a')]), batch(&[]), batch(&[(3, b'b')])] {
             assert!(good.batch(&part).is_ok());
         }
         assert_eq!(good.next_seq_num(), 4);
         for bad in [batch(&[(0, b'a'), (2, b'a')]), batch(&[(0, b'a'), (0, b'a')]), batch(&[(0, b'b')])] {
-            assert!(Check::whole_stream(crcs()).batch(&bad).is_err());
+            assert!(Check::from(0, crcs()).batch(&bad).is_err());
         }
     }
 }

@@ -1,6 +1,10 @@
-//! Catch-up: a long stream read from its start by one session, every record checked.
+//! Catch-up: a long stream read from its start by one session, or a part of it by each of several; every record checked.
 
+use std::ops::Range;
+use std::rc::Rc;
 use std::time::Instant;
+
+use tokio::task::JoinSet;
 
 use super::{Context, Measure};
 use crate::client::pipeline::{self, Until};
@@ -10,7 +14,7 @@ use crate::client::{ClientError, Result, Target};
 use crate::fleet::{self, Seat};
 use crate::pace::Pace;
 use crate::payload::Payload;
-use crate::recorder::{Failures, Window};
+use crate::recorder::{Failures, Recorder, Window};
 use crate::unit::Unit;
 
 /// The stream that is read.
@@ -40,10 +44,10 @@ pub(super) fn written(context: &Context<'_>) -> Written {
 pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     let written = written(context);
     context.progress.label("catch-up: reading");
-    let outcome = fleet::run(context, Window::unbounded(), 1, async |seat| {
-        let read = read(context, written.records, &seat).await;
-        if let Err(error) = &read {
-            seat.recorder.failed(error);
+    let sessions = context.settings.concurrency.unwrap_or(1);
+    let outcome = fleet::run(context, Window::unbounded(), context.settings.threads.min(sessions), async |seat| {
+        if let Err(error) = read_parts(context, written.records, sessions, &seat).await {
+            seat.recorder.failed(&error);
         }
     });
     let mut measure = Measure::new("catch-up", outcome.mib_per_second(), Unit::MIB_PER_SECOND).seen_in(&outcome);
@@ -77,16 +81,34 @@ async fn write(context: &Context<'_>, payload: &Payload, batches: u64, seat: &Se
     }
 }
 
-async fn read(context: &Context<'_>, records: u64, seat: &Seat) -> Result<()> {
-    let transport = Transport::open(&context.endpoint, context.settings.session).await?;
-    let mut reader = transport.read(&target(context), &format!("?seq_num=0&count={records}")).await?;
-    let mut check = Check::whole_stream(payload(context).body_crcs);
-    while !seat.recorder.is_over() && reader.fill().await? {
+/// Each session has a connection of its own, and an equal part of so many records.
+async fn read_parts(context: &Context<'_>, records: u64, sessions: usize, seat: &Seat) -> Result<()> {
+    let start = |session: usize| records * session as u64 / sessions as u64;
+    let (mut running, body_crcs) = (JoinSet::new(), payload(context).body_crcs);
+    for session in seat.share(sessions) {
+        let transport = Transport::open(&context.endpoint, context.settings.session).await?;
+        let part = start(session)..start(session + 1);
+        running.spawn_local(read(transport, target(context), part, body_crcs.clone(), Rc::clone(&seat.recorder)));
+    }
+    running.join_all().await.into_iter().collect()
+}
+
+async fn read(
+    transport: Transport,
+    target: Target,
+    part: Range<u64>,
+    body_crcs: Vec<u32>,
+    recorder: Rc<Recorder>,
+) -> Result<()> {
+    let mut reader =
+        transport.read(&target, &format!("?seq_num={}&count={}", part.start, part.end - part.start)).await?;
+    let mut check = Check::from(part.start, body_crcs);
+    while !recorder.is_over() && reader.fill().await? {
         while let Some(message) = reader.next_message()? {
             let size = check.batch(&message)?;
-            seat.recorder.succeeded(Instant::now(), size);
+            recorder.succeeded(Instant::now(), size);
         }
     }
-    let is_whole = check.next_seq_num() == records || seat.recorder.is_over();
+    let is_whole = check.next_seq_num() == part.end || recorder.is_over();
     if is_whole { Ok(()) } else { Err(ClientError::Wrong("a read that ends before its count")) }
 }

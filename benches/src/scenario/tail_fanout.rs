@@ -151,7 +151,7 @@ async fn read_all(
 
 /// Reads until it has everything that was written. `end` is 0 until that is known.
 async fn follow(mut reader: MessageReader, end: Rc<Cell<u64>>) -> Result<Lag> {
-    let mut check = Check::whole_stream(Vec::new());
+    let mut check = Check::from(0, Vec::new());
     // Records behind, and since when.
     let mut behind: Option<(u64, Instant)> = None;
     loop {

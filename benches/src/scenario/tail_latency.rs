@@ -57,7 +57,7 @@ async fn tail(context: &Context<'_>, seat: &Seat, window: Window, deliveries: &m
 }
 
 async fn follow(mut reader: MessageReader, delivered: &Delivered) -> Result<()> {
-    let mut check = Check::whole_stream(Vec::new());
+    let mut check = Check::from(0, Vec::new());
     while reader.fill().await? {
         while let Some(message) = reader.next_message()? {
             if check.batch(&message)?.records > 0 {
