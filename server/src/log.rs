@@ -48,7 +48,9 @@ struct Log {
 /// # Errors
 /// When it is none. The text is for the operator.
 pub(crate) fn filter(text: &str) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(text).map_err(|e| {
+    // A bucket that is away is told of once. Its client has a line for each attempt of each request.
+    let directives = if text == "info" { "info,object_store=warn" } else { text };
+    EnvFilter::try_new(directives).map_err(|e| {
         format!("the setting `log` is `{text}`, which is no filter ({e}): write a level (error, warn, info, debug, trace, off), or TARGET=LEVEL with commas between them")
     })
 }
