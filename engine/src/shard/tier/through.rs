@@ -178,6 +178,12 @@ impl Through {
         next.flatten().min()
     }
 
+    /// Groups that make objects of a class just now.
+    fn busy_count(&self, now: Now, class: MeteredClass) -> u64 {
+        let is_busy = |flow: &Flow| !flow.gathered.is_empty() || flow.under_way.is_some() || now.mono_us < flow.next_us;
+        self.flows.iter().filter(|((_, of), flow)| *of == class && is_busy(flow)).count() as u64
+    }
+
     /// Objects of a group that are in no list of chunks.
     pub(super) fn objects(&self, group: usize) -> impl Iterator<Item = ChunkId> {
         let flows = self.flows.iter().filter(move |((at, _), _)| *at == group);
@@ -389,13 +395,14 @@ impl Shard {
 
     fn send_through(&mut self, now: Now, flowing: Flowing, effects: &mut Effects) {
         let (at, class) = flowing;
-        let flow = self.tier.answers.flows.get_mut(&flowing).expect("it was just there");
-        let up_to = self.state.groups[at].agreed.tiered.up_to;
+        let (flow, up_to) = (&self.tier.answers.flows[&flowing], self.state.groups[at].agreed.tiered.up_to);
         if !flow.is_ready(up_to) || (now.mono_us < flow.next_us && !self.is_draining) {
             return;
         }
+        let busy_count = self.tier.answers.busy_count(now, class);
+        let flow = self.tier.answers.flows.get_mut(&flowing).expect("it was just there");
         let Gathered { frames, bytes, streams, answers } = std::mem::take(&mut flow.gathered);
-        flow.next_us = now.mono_us + pause_us(class);
+        flow.next_us = now.mono_us + pause_us(class, busy_count);
         let Some(id) = self.state.groups[at].name_chunk() else {
             self.tier.answers.bytes -= bytes;
             // Another node leads, and does not know who waits here.
@@ -476,11 +483,12 @@ const fn wait_us(is_draining: bool) -> u64 {
     if is_draining { WAIT_DRAINING_US } else { WAIT_US }
 }
 
-/// Objects cost money each, and Express pays for being early.
-const fn pause_us(class: MeteredClass) -> u64 {
+/// Between two objects of a group. They cost money and processor time each, so where many groups make them, each makes fewer: a shard 80 a second of
+/// Standard, and 400 of Express, which pays for being early. With more than eight groups they are more, or answers would be late.
+fn pause_us(class: MeteredClass, busy_count: u64) -> u64 {
     match class {
-        MeteredClass::Native | MeteredClass::Standard => 50_000,
-        MeteredClass::Express => 5_000,
+        MeteredClass::Native | MeteredClass::Standard => (12_500 * busy_count).clamp(50_000, 100_000),
+        MeteredClass::Express => (2_500 * busy_count).clamp(5_000, 20_000),
     }
 }
 
