@@ -75,6 +75,8 @@ macro_rules! mutations {
                         | Self::StaleListTrusted
                         | Self::MergeDropsLast
                         | Self::ExpiredFromTier
+                        | Self::OwnCreateDisowned
+                        | Self::ZoneCountedTwice
                 )
             }
 
@@ -149,6 +151,8 @@ mutations! {
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/collect.rs", "Strays are found by a list of chunks that lacks the newest one";
     MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk lacks the last of those whose place it takes";
     ExpiredFromTier, "expired-from-tier", "engine/src/shard/expired.rs", "Records that the tier has are served though they have expired";
+    OwnCreateDisowned, "own-create-disowned", "tiering/src/create.rs", "What a create finds that is tried again is taken for somebody else's";
+    ZoneCountedTwice, "zone-counted-twice", "tiering/src/create.rs", "A bucket that has both objects of an append counts as two of three";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/tier.rs", "The log lets go of records that the tier does not have yet";
     ChunkLacksFrame, "chunk-lacks-frame", "engine/src/read/cut.rs", "A chunk lacks the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "engine/src/log/space.rs", "A segment that could not be made is written to";

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use clap::value_parser;
 use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_directory};
 use engine::shard::SKIPPED_MAX;
+use model::GroupId;
 use tiering::bucket::Bucket;
+use tiering::{ChunkId, Sink as _, create};
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
 use crate::size::ByteSize;
-use crate::tier::contents::{WHOLE, for_each, has_been_left, load, told};
+use crate::tier::contents::{WHOLE, for_each, has_been_left, load, prove, told};
 use crate::tier::{Claim, open_express};
 use crate::tier_tool::open;
 
@@ -43,6 +45,10 @@ pub(crate) struct RestoreArgs {
     /// Every stream that has lost records on a line of its own
     #[arg(long)]
     streams: bool,
+    /// Do not read all records to see whether they are whole: that takes as long as reading them takes. They are proved when a client reads
+    /// them, and by `millrace tier verify`
+    #[arg(long)]
+    no_verify: bool,
 }
 
 /// Makes the directory, and says how far back it reaches.
@@ -71,7 +77,8 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         Ok(loaded) => loaded,
         Err(why) => return refuse(EXIT_DAMAGED, &why),
     };
-    let chunks: usize = groups.iter().map(|group| group.chunks.len()).sum();
+    let chunks = groups.iter().flat_map(|group| group.chunks.iter().map(|(chunk, _)| (group.id, chunk.id)));
+    let chunks: Vec<_> = chunks.collect();
     let mut config = NodeConfig::new(args.data.clone());
     config.shards = (args.shards > 0).then_some(args.shards);
     config.segment_bytes = args.segment_bytes.0;
@@ -90,7 +97,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     println!(
         "a data directory with {} and {} of the tier is in {}",
         count(streams.len() as u64, "stream"),
-        count(chunks as u64, "chunk"),
+        count(chunks.len() as u64, "chunk"),
         args.data.display()
     );
     let lost: u64 = short.iter().map(|stream| stream.was - stream.tail.seq_num).sum();
@@ -134,7 +141,27 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         );
     }
     println!("start it with `millrace serve --data {} --tier {}`", args.data.display(), args.from);
-    ExitCode::SUCCESS
+    if args.no_verify {
+        return ExitCode::SUCCESS;
+    }
+    match runtime.block_on(verify(&bucket, chunks)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The directory can be started all the same")),
+    }
+}
+
+/// It comes last: who has lost a cluster need not wait for it.
+async fn verify(bucket: &Arc<Bucket>, chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
+    println!("all records are read now, to see whether they are whole; that may be cut short");
+    let read = |(group, id)| {
+        let bucket = Arc::clone(bucket);
+        async move { prove(&bucket, group, id).await }
+    };
+    match for_each(chunks, WHOLE, read).await? {
+        (_, 0) => println!("they are"),
+        (_, lost) => return Err(format!("reading some records of {} will fail", count(lost as u64, "chunk"))),
+    }
+    Ok(())
 }
 
 fn refuse_start(why: &StartError) -> ExitCode {
@@ -155,7 +182,7 @@ async fn bring_home(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> 
                 names.retain(|name| !name.starts_with("probe/"));
                 let bring = |name: String| {
                     let (bucket, tier) = (bucket.clone(), Arc::clone(tier));
-                    async move { tier.create(&name, bucket.whole(&name).await?).await }
+                    async move { create(tier.as_ref(), &name, bucket.whole(&name).await?).await }
                 };
                 for_each(names, WHOLE, bring).await?;
             }

@@ -153,6 +153,11 @@ settings! {
     /// Seconds after which records go to the tier at the latest. Where all disks are lost, so are records that are younger, and come back
     /// from nowhere
     tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";
+    /// Records that go into one object of the tier, where a segment has so many of one group: 8MiB to 64MiB. A stream that has a quarter of
+    /// it in a segment gets objects of its own
+    tier_chunk_bytes: ByteSize = ByteSize(32 << 20), "tier-chunk-bytes", "MILLRACE_TIER_CHUNK_BYTES";
+    /// Whether records are compressed for the tier, where that makes them shorter. What is there is read either way
+    tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
     /// Seconds after which an object in the tier that no node knows of may be deleted: whoever was storing it is gone. At least 300
     tier_strays_age_secs: u64 = 86_400, "tier-strays-age-secs", "MILLRACE_TIER_STRAYS_AGE_SECS";
     /// S2's resource spec in JSON: basins and streams that every start makes, or configures as the file says, before it answers
@@ -259,6 +264,16 @@ pub(crate) enum StorageClass {
     Standard,
     /// In buckets of its own, too.
     Express,
+}
+
+/// Of records in the tier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum TierCompression {
+    /// Each MiB by itself.
+    Zstd,
+    /// They stay as they are.
+    None,
 }
 
 /// `serve` as it stands on the command line.
@@ -426,6 +441,16 @@ impl Settings {
         classes.extend((!self.tier_express.is_empty()).then_some((StorageClass::Express, "express")));
         classes.sort_by_key(|(class, _)| *class != self.storage_class);
         classes.into_iter().map(|(_, name)| name).collect()
+    }
+
+    /// How chunks are made for the tier.
+    #[must_use]
+    pub(crate) fn tier_packing(&self) -> tiering::Packing {
+        let compression = match self.tier_compression {
+            TierCompression::Zstd => tiering::Compression::Zstd,
+            TierCompression::None => tiering::Compression::None,
+        };
+        tiering::Packing { chunk_bytes: usize::try_from(self.tier_chunk_bytes.0).unwrap_or(usize::MAX), compression }
     }
 
     /// The addresses of `join`.

@@ -2,6 +2,7 @@
 
 mod claim;
 pub(crate) mod contents;
+mod store;
 mod turns;
 
 use std::collections::BTreeMap;
@@ -9,16 +10,16 @@ use std::fs::{self, File};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use engine::driver::{TierDesk, TierOrder};
-use engine::event::{CatalogPart, Cut, Looked, Merge, ReadFailure, Stored, TierDone, TierJob, WriteThrough};
+use engine::event::{CatalogPart, Looked, Merge, Proved, TierDone, TierJob, WriteThrough};
 use model::config::MeteredClass;
 use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
-use tiering::bucket::{Bucket, BufWriter, Unfit, note_name};
+use tiering::bucket::{Bucket, BufWriter, Unfit};
 use tiering::disk_cache::DiskCache;
 use tiering::shelf::Shelf;
-use tiering::{Change, Chunk, ChunkId, Failure, Wanted, name};
+use tiering::zones::{LATE_MIB_MAX, Zones};
+use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, create, name};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, oneshot};
@@ -29,6 +30,7 @@ use crate::peers::identity::random;
 use crate::settings::Settings;
 pub(crate) use crate::tier::claim::Claim;
 use crate::tier::contents::{PARTS, for_each};
+use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
 
@@ -127,15 +129,17 @@ impl Tier {
             Ok(()) | Err(Failure::NotNow(_)) => {}
         }
         let room = Arc::new(Room {
+            standard: Zones::new(vec![bucket.clone()]),
             shelf: Arc::new(Shelf::new(bucket, settings.tier_cache_bytes_max.0, disk_cache(settings))),
-            express,
+            express: Zones::new(express),
+            packing: settings.tier_packing(),
             claim,
             trouble,
             strays_age: Duration::from_secs(settings.tier_strays_age_secs),
             notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
-            readers: Semaphore::new(READS_MAX),
+            readers: Semaphore::new(READS_MIB_MAX),
             stores: Turns::new(STORES_MAX),
-            late: Arc::new(Semaphore::new(LATE_MIB_MAX)),
+            cutting: Cutting::default(),
             writers: Writers::default(),
         });
         Ok(TierDesk::new(move |order| {
@@ -155,7 +159,7 @@ impl Tier {
                     room.shelf.apply(group, change);
                 }
                 TierJob::Store(cut) => drop(runtime.spawn(room.store(cut, order))),
-                TierJob::Read(_, wanted) => drop(runtime.spawn(room.read(wanted, order))),
+                TierJob::Read(id, wanted) => drop(runtime.spawn(room.read(id, wanted, order))),
                 TierJob::Look(group, chunk, after) => drop(runtime.spawn(room.look(group, chunk, after, order))),
                 TierJob::List(group) => drop(runtime.spawn(room.list(group, order))),
                 TierJob::Catalog(part) => drop(runtime.spawn(room.catalog(part, order))),
@@ -170,18 +174,20 @@ impl Tier {
 /// What all jobs share.
 struct Room {
     shelf: Arc<Shelf>,
-    /// Of the class Express, each in a zone of its own.
-    express: Vec<Bucket>,
+    /// Where the classes have their records before they are acknowledged.
+    standard: Zones,
+    express: Zones,
+    packing: Packing,
     claim: Claim,
     trouble: Arc<Trouble>,
     strays_age: Duration,
     /// For so long notes stay: by then the metadata has a later catalog.
     notes_age: Duration,
+    /// For reads, by their size.
     readers: Semaphore,
     /// For chunks on their way there, which are large.
     stores: Turns,
-    /// For what is written to a zone for which nobody waits any more, by its size.
-    late: Arc<Semaphore>,
+    cutting: Cutting,
     writers: Writers,
 }
 
@@ -196,42 +202,6 @@ impl Room {
         stored
     }
 
-    async fn store(self: Arc<Self>, cut: Cut, order: TierOrder) {
-        let (group, id, segment, lent) = (cut.group, cut.id, cut.segment, cut.lent.clone());
-        let made = aside(move || {
-            let made = order.cut(&cut);
-            (order, made)
-        });
-        // Otherwise its order has failed.
-        let Some((order, made)) = made.await else { return };
-        let result = match made {
-            Ok((stored, object)) => {
-                if let Some((key, _)) = lent.filter(|_| stored.lacks_damaged) {
-                    tracing::error!(
-                        "records from {} on of stream {} in group {} are damaged in segment {:016x}.seg, some of which no replica has: the tier \
-                         goes on without them",
-                        key.first_seq_num,
-                        key.stream.0,
-                        key.group.0,
-                        segment.0
-                    );
-                }
-                self.put(group, id, stored, object).await.map_err(|failure| format!("the tier: {failure}"))
-            }
-            Err(why) => Err(why),
-        };
-        order.done(TierDone::Stored(group, result));
-    }
-
-    async fn put(&self, group: GroupId, id: ChunkId, stored: Stored, object: Vec<u8>) -> Result<Stored, Failure> {
-        if stored.chunk.is_some() {
-            let name = name(group, id);
-            self.stores.take(self.storing(self.shelf.bucket().create(&name, object.into()))).await?;
-            self.claim.use_it();
-        }
-        Ok(stored)
-    }
-
     async fn merge(self: Arc<Self>, merge: Merge, order: TierOrder) {
         // What cannot be read of the tier keeps nobody from storing.
         let merged = self.claim.storing(self.shelf.bucket(), self.make_one(merge)).await;
@@ -244,16 +214,17 @@ impl Room {
         for chunk in &merge.chunks {
             objects.push(bucket.whole(&name(group, chunk.id)).await?);
         }
-        let made = aside(move || merge.perform(objects)).await;
+        let compression = self.packing.compression;
+        let made = aside(move || merge.perform(compression, objects)).await;
         let (chunk, object) = made.ok_or_else(|| Failure::NotNow("no thread".to_owned()))?.map_err(Failure::Lost)?;
-        self.stores.take(bucket.create(&name(group, id), object.into())).await?;
+        self.stores.take(create(bucket, &name(group, id), object.into())).await?;
         Ok(chunk)
     }
 
-    async fn read(self: Arc<Self>, wanted: Wanted, order: TierOrder) {
+    async fn read(self: Arc<Self>, id: u64, wanted: Wanted, order: TierOrder) {
         let reading = async {
-            let _turn = self.readers.acquire().await;
-            self.shelf.read(wanted).await
+            let _turn = self.readers.acquire_many(1 + (wanted.bytes_max >> 20)).await;
+            self.shelf.read(wanted, Proved::of).await
         };
         // Who waits for what another one reads begins to read it when that one has given up.
         let late = |_| Err(Failure::NotNow("the tier does not answer in time".to_owned()));
@@ -268,10 +239,7 @@ impl Room {
         if let Err(failure) = &read {
             tracing::info!("a read of the tier failed: {failure}");
         }
-        order.read(read.map_err(|failure| match failure {
-            Failure::NotNow(why) => ReadFailure::NotNow(why),
-            Failure::Lost(why) => ReadFailure::Device(why),
-        }));
+        order.done(TierDone::Read(id, read));
     }
 
     async fn look(self: Arc<Self>, group: GroupId, chunk: Chunk, after: Option<StreamId>, order: TierOrder) {
@@ -283,7 +251,7 @@ impl Room {
     async fn list(self: Arc<Self>, group: GroupId, order: TierOrder) {
         let mut listed = self.shelf.bucket().chunks(group, self.strays_age).await;
         if let Ok(chunks) = &mut listed {
-            for zone in &self.express {
+            for zone in self.express.buckets() {
                 // What one has that is away is found the next time.
                 chunks.extend(zone.chunks(group, self.strays_age).await.unwrap_or_default());
             }
@@ -341,7 +309,7 @@ impl Room {
     }
 
     fn buckets(&self) -> impl Iterator<Item = &Bucket> {
-        [self.shelf.bucket()].into_iter().chain(&self.express)
+        self.standard.buckets().iter().chain(self.express.buckets())
     }
 
     async fn write_through(self: Arc<Self>, job: WriteThrough, order: TierOrder) {
@@ -357,40 +325,12 @@ impl Room {
         order.done(TierDone::WrittenThrough(group, id, written));
     }
 
-    /// Stores it in the one bucket of its class, or in most of them. The others get it as well, unless they hang, and nobody waits for that.
     async fn put_through(&self, job: WriteThrough) -> Result<(), Failure> {
-        let made = job.perform().map_err(Failure::Lost)?;
-        let mib = 1 + made.as_ref().map_or(0, |(_, object)| u32::try_from(object.len() >> 20).unwrap_or(u32::MAX - 1));
-        let chunk = made.map(|(_, object)| (name(job.group, job.id), object.into()));
-        let note = job.note.map(|note| (note_name(job.group, note.index, job.id), note.bytes));
-        let buckets = match job.class {
-            MeteredClass::Native | MeteredClass::Standard => std::slice::from_ref(self.shelf.bucket()),
-            MeteredClass::Express => &self.express[..],
+        let zones = match job.class {
+            MeteredClass::Native | MeteredClass::Standard => &self.standard,
+            MeteredClass::Express => &self.express,
         };
-        let mut puts = JoinSet::new();
-        for bucket in buckets {
-            let (bucket, chunk, note) = (bucket.clone(), chunk.clone(), note.clone());
-            puts.spawn(async move { tokio::try_join!(put(&bucket, chunk), put(&bucket, note)).map(drop) });
-        }
-        let (mut there, mut failed) = (0, Failure::NotNow("no thread".to_owned()));
-        while let Some(put) = puts.join_next().await {
-            match put {
-                Ok(Ok(())) => there += 1,
-                Ok(Err(failure)) => failed = failure,
-                Err(_) => {}
-            }
-            if 2 * there > buckets.len() {
-                // A zone that hangs is left alone, once that has come to much.
-                if let Ok(turn) = Arc::clone(&self.late).try_acquire_many_owned(mib) {
-                    tokio::spawn(async move {
-                        while puts.join_next().await.is_some() {}
-                        drop(turn);
-                    });
-                }
-                return Ok(());
-            }
-        }
-        Err(failed)
+        zones.create(&job.perform(self.packing.compression).map_err(Failure::Lost)?).await
     }
 
     /// Deletes objects, but for those who may be reading them. What stays is found as a stray.
@@ -417,13 +357,6 @@ impl Room {
             }
         };
         self.buckets().cloned().map(delete).collect::<JoinSet<_>>().join_all().await;
-    }
-}
-
-async fn put(bucket: &Bucket, object: Option<(String, Bytes)>) -> Result<(), Failure> {
-    match object {
-        Some((name, bytes)) => bucket.create(&name, bytes).await,
-        None => Ok(()),
     }
 }
 
@@ -474,30 +407,23 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     }
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
     let late = if settings.tier_express.is_empty() { 0 } else { (LATE_MIB_MAX as u64) << 20 };
-    settings.tier_cache_bytes_max.0
-        + disk_cache
-        + late
-        + READS_MAX as u64 * READ_BYTES
-        + u64::from(shards) * CHUNK_BYTES
+    let chunks = Cutting::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
+    settings.tier_cache_bytes_max.0 + disk_cache + late + ((READS_MIB_MAX as u64) << 20) + u64::from(shards) * chunks
 }
 
 /// They wait for the bucket most of the time, and otherwise compare and copy.
 const THREADS: usize = 2;
 const NICE: i32 = 10;
-/// Reads of the tier at a time, over all shards.
-const READS_MAX: usize = 64;
-/// What each of them takes at most.
-const READ_BYTES: u64 = 1 << 20;
+/// What reads of the tier take at a time, over all shards: their frames, and a page. More of them wait.
+const READS_MIB_MAX: usize = 128;
 /// One that takes longer is given up. Each request of it has 10 s.
 const READ_TIME_MAX: Duration = Duration::from_secs(12);
 /// Chunks on their way there at a time, over all shards.
 const STORES_MAX: usize = 32;
-/// What may be on its way to zones for which nobody waits any more.
-const LATE_MIB_MAX: usize = 64;
 /// To write a large catalog takes some minutes.
 const NOTES_AGE_MIN: Duration = Duration::from_secs(600);
-/// What making chunks takes: four of the log and what is read for them, one of others and those, and what is written through.
-const CHUNK_BYTES: u64 = (4 * 40 + 64 + 64) << 20;
+/// What a shard takes beside the chunks that it makes of its log: one that is made of others and those, and what is written through.
+const OTHER_CHUNKS_BYTES: u64 = (64 + 64) << 20;
 /// Streams of a chunk that are told at once.
 const LOOKED_MAX: usize = 4096;
 /// Before an object is deleted that nobody needs: by then whoever had begun to read it has ended.

@@ -6,16 +6,15 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use engine::event::Merge;
 use engine::format::catalog;
 use model::GroupId;
 use tiering::bucket::{Bucket, Dated};
-use tiering::{Chunk, ChunkId, Failure, OpenChunk, name};
+use tiering::{Chunk, ChunkId, Failure, Sink as _, name};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
-use crate::tier::contents::{WHOLE, for_each, tell_missing, told};
+use crate::tier::contents::{WHOLE, for_each, prove, tell_missing, told};
 
 /// The flags of `tier`.
 #[derive(Debug, clap::Args)]
@@ -180,17 +179,6 @@ async fn is_gone(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
     let is_it = |chunk: &Chunk| chunk.id == id;
     let now = group_of(bucket, group).await;
     now.is_ok_and(|(listed, objects, _)| !listed.iter().any(is_it) && !objects.iter().any(|(there, _)| *there == id))
-}
-
-/// Reads all of a chunk, and its frames as whoever merges them does.
-async fn prove(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), Failure> {
-    let name = name(group, id);
-    let object = bucket.whole(&name).await?;
-    let found = OpenChunk::found(id, object.len() as u64, &object);
-    let found = found.map_err(|what| Failure::Lost(format!("{name}: {what}")))?;
-    let chunk = *found.expect("all of it is there").chunk();
-    let merge = Merge { group, id, chunks: vec![chunk], kept: None };
-    merge.perform([object]).map(drop).map_err(Failure::Lost)
 }
 
 async fn show_garbage(bucket: &Bucket) -> Result<(), String> {

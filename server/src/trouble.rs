@@ -64,6 +64,11 @@ impl Trouble {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner)[way as usize] = failed;
     }
 
+    /// Whether the last thing that was stored has come there.
+    pub(crate) fn takes(&self) -> bool {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner)[Way::In as usize].is_none()
+    }
+
     /// A line for each way that is blocked. What failed a while ago and was not tried since counts no more.
     pub(crate) fn lines(&self) -> impl Iterator<Item = String> + use<> {
         let failed = *self.failed.lock().unwrap_or_else(PoisonError::into_inner);

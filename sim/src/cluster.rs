@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use engine::event::{
-    Effect, Effects, Event, GroupMessage, LeadOrder, LogReadId, Now, Op, PeerMessage, ReadFailure, Reply, Request,
-    TierDone, TierJob,
+    Effect, Effects, Event, GroupMessage, LeadOrder, LogReadId, Now, Op, PeerMessage, Proved, ReadFailure, Reply,
+    Request, TierDone, TierJob,
 };
 use engine::log::{Geometry, SegmentNo};
 use engine::shard::{EXTENT_BYTES_MIN, Shard, ShardConfig};
@@ -35,9 +35,10 @@ use crate::cluster::readers::Reader;
 use crate::cluster::sessions::Session;
 use crate::cluster::tokens::{TokenWish, Tokens};
 use crate::cluster::trace::Trace;
-use crate::disk::{Disk, Tear, Work, WorkId, look_in, merge_in, read_in};
+use crate::disk::{Disk, Tear, Work, WorkId, look_in, merge_in};
 use crate::payload::Attempt;
 use crate::rng::Rng;
+use crate::zones::Weather;
 
 mod clients;
 mod damage;
@@ -254,7 +255,7 @@ impl Cluster {
                 checkpoint_log_bytes,
                 has_tier,
                 tier_flush_us: 5_000_000,
-                has_express: false,
+                has_express: has_tier,
                 default_class: model::config::MeteredClass::Native,
                 accept_data_loss: false,
             },
@@ -584,15 +585,17 @@ impl Cluster {
                 Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into())))
             }
             Work::Tier(TierJob::Store(cut)) => {
-                let stored = disk.cut(&cut).map(|(stored, object)| {
+                // One of them is there, and nobody was told; nor of those behind it.
+                let unheard = fails.then(|| cut.id.number + u32::from(self.now_us.is_multiple_of(2)));
+                let all = cut.one_by_one(|cut| {
+                    let (stored, object) = disk.cut(cut)?;
                     if stored.chunk.is_some() {
                         self.tier.chunks.put(cut.group, cut.id, object);
                         self.counts.chunks += 1;
                     }
-                    stored
+                    unless(unheard == Some(cut.id.number), Ok(stored))
                 });
-                // Then it is there, and nobody was told.
-                Event::Tier(TierDone::Stored(cut.group, unless(fails, stored)))
+                Event::Tier(TierDone::Stored(cut.group, all))
             }
             Work::Tier(TierJob::Merge(merge)) => {
                 let merged = merge_in(&mut self.tier.chunks, &merge);
@@ -602,27 +605,24 @@ impl Cluster {
             Work::Tier(TierJob::Read(id, wanted)) => {
                 self.counts.tier_reads += 1;
                 let result = if fails {
-                    Err(ReadFailure::NotNow(SLOW_DOWN.into()))
+                    Err(tiering::Failure::NotNow(SLOW_DOWN.into()))
                 } else {
-                    read_in(&self.tier.chunks, &disk.known, wanted)
+                    Proved::find(&self.tier.chunks, &disk.known, wanted)
                 };
-                Event::LogRead { id: LogReadId(id), result }
+                Event::Tier(TierDone::Read(id, result))
             }
             Work::Tier(TierJob::Look(group, chunk, after)) => {
                 Event::Tier(TierDone::Looked(unless(fails, look_in(&self.tier.chunks, (group, &chunk), after))))
             }
-            Work::Tier(TierJob::List(group)) => {
-                Event::Tier(TierDone::Listed(unless(fails, Ok(self.tier.chunks.names_of(group).collect()))))
-            }
+            Work::Tier(TierJob::List(group)) => Event::Tier(TierDone::Listed(unless(fails, Ok(self.tier.list(group))))),
             Work::Tier(TierJob::Delete(group, chunks)) => {
-                chunks.iter().for_each(|chunk| self.tier.chunks.delete(group, *chunk));
+                self.tier.delete(group, &chunks);
                 self.counts.deleted += chunks.len() as u64;
                 return None;
             }
             Work::Tier(TierJob::WriteThrough(job)) => {
-                let (group, id) = (job.group, job.id);
-                let written = self.tier.write_through(job);
-                Event::Tier(TierDone::WrittenThrough(group, id, unless(fails, written)))
+                let written = self.tier.write_through(&job, if fails { Weather::Rough } else { Weather::Mild });
+                Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
             }
             Work::Tier(TierJob::Catalog(part)) => {
                 self.tier.write_catalog(part);

@@ -79,7 +79,7 @@ named! {
     Point {
         LogFull, "an append is refused for a full log";
         TierMerged, "chunks in the tier are merged";
-        WrittenThrough, "records of a Standard stream are stored before their answer";
+        WrittenThrough, "records of a Standard or Express stream are stored before their answer";
         ThroughUnheard, "an append to a Standard stream is given up, since the tier does not answer";
         TierBehind, "an append is refused since the tier has not taken enough";
         Busy, "a reader is turned away";

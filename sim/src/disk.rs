@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use engine::event::{
-    CheckpointPart, Cut, Event, LogReadId, Looked, Merge, PrepareFailure, ReadFailure, Stored, TableDone, TableJob,
-    TierJob,
+    CheckpointPart, Cut, Event, LogReadId, Looked, Merge, PrepareFailure, Proved, Stored, TableDone, TableJob, TierJob,
 };
 use engine::log::tables::build;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};
 use table::{BlockAt, Built, Row, Table, TableId, TableInfo};
-use tiering::{Chunk, Known, Memory, Wanted};
+use tiering::{Chunk, Failure, Known, Memory, Wanted};
 
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
+use crate::zones::Weather;
 
 /// Names work that was given to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -278,13 +278,15 @@ impl Disk {
         TableDone::Done
     }
 
-    /// Makes a chunk and stores it.
-    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Stored, String> {
-        let (stored, object) = self.cut(cut)?;
-        if stored.chunk.is_some() {
-            self.tier.chunks.put(cut.group, cut.id, object);
-        }
-        Ok(stored)
+    /// Makes chunks and stores them.
+    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
+        cut.one_by_one(|cut| {
+            let (stored, object) = self.cut(cut)?;
+            if stored.chunk.is_some() {
+                self.tier.chunks.put(cut.group, cut.id, object);
+            }
+            Ok(stored)
+        })
     }
 
     /// Makes a chunk.
@@ -298,7 +300,7 @@ impl Disk {
             let bytes = self.bytes(cut.segment).get(start..start + len as usize);
             bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
         };
-        cut.perform(block, log)
+        cut.perform(PACKING, block, log)
     }
 
     /// A disk with nothing but a log that was made from a tier.
@@ -312,8 +314,8 @@ impl Disk {
     }
 
     /// Frames out of the tier.
-    pub(crate) fn read_tier(&self, wanted: Wanted) -> Result<Bytes, ReadFailure> {
-        read_in(&self.tier.chunks, &self.known, wanted)
+    pub(crate) fn read_tier(&self, wanted: Wanted) -> Result<Proved, Failure> {
+        Proved::find(&self.tier.chunks, &self.known, wanted)
     }
 
     fn put_table(&mut self, built: Option<Built>, mut bytes: Vec<u8>) -> TableDone {
@@ -423,7 +425,9 @@ impl Disk {
                 Work::Table(job) if rng.percent(50) => drop(self.make(job.clone())),
                 // An object that nobody hears of.
                 Work::Tier(TierJob::Store(cut)) if rng.percent(50) => drop(self.store(cut)),
-                Work::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => drop(self.tier.write_through(job.clone())),
+                Work::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
+                    drop(self.tier.write_through(job, Weather::Rough))
+                }
                 Work::Checkpoint(_) | Work::Read { .. } | Work::ReadTable { .. } | Work::Table(_) | Work::Tier(_) => {}
             }
         }
@@ -499,12 +503,6 @@ impl LogImage for Disk {
     }
 }
 
-/// Frames out of the tier, for who knows of these chunks.
-pub(crate) fn read_in(tier: &Memory, known: &Known, wanted: Wanted) -> Result<Bytes, ReadFailure> {
-    let found = tier.find(known, wanted).map(|found| found.frames);
-    found.map_err(|failure| ReadFailure::Device(failure.to_string()))
-}
-
 /// The streams in a chunk.
 pub(crate) fn look_in(tier: &Memory, chunk: (GroupId, &Chunk), after: Option<StreamId>) -> Result<Looked, String> {
     let looked = tier.streams_of(chunk, after, LOOKED_MAX);
@@ -515,7 +513,7 @@ pub(crate) fn look_in(tier: &Memory, chunk: (GroupId, &Chunk), after: Option<Str
 pub(crate) fn merge_in(tier: &mut Memory, merge: &Merge) -> Result<Chunk, String> {
     let whole = |chunk: &Chunk| tier.part(merge.group, chunk.id, 0..chunk.bytes).map_err(|failure| failure.to_string());
     let objects = merge.chunks.iter().map(whole).collect::<Result<Vec<_>, _>>()?;
-    let (chunk, object) = merge.perform(objects)?;
+    let (chunk, object) = merge.perform(PACKING.compression, objects)?;
     tier.put(merge.group, merge.id, object);
     Ok(chunk)
 }

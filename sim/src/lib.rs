@@ -20,6 +20,7 @@ mod trace;
 mod truth;
 mod violation;
 mod world;
+mod zones;
 
 pub use cli::{SimArgs, run_command};
 pub use coverage::{Coverage, Fault, Phase, Point};

@@ -269,8 +269,8 @@ impl Seat {
         };
     }
 
-    /// Makes a chunk and stores it. Before the tier goes on without what is damaged, that is put right.
-    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Stored, String> {
+    /// Makes chunks and stores them. Before the tier goes on without what is damaged, that is put right.
+    pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
         if cut.lent.is_some() {
             self.heal();
         }

@@ -2,13 +2,13 @@
 //! any other; what it would write to its disk is lost.
 
 use engine::event::{
-    Effect, Effects, Event, LogReadId, Now, Op, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo,
-    Request, Target, TierJob,
+    Effect, Effects, Event, Now, Op, Proved, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo,
+    Request, Target, TierDone, TierJob,
 };
 use engine::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig};
 use tiering::Known;
 
-use crate::disk::{Disk, read_in};
+use crate::disk::Disk;
 
 /// A recovered shard over an image.
 #[derive(Debug)]
@@ -81,8 +81,8 @@ impl Scratch {
                 }
             }
             if let Some((id, wanted)) = next_tiered {
-                let result = read_in(&disk.tier.chunks, &self.known, wanted);
-                self.shard.step(self.now, Event::LogRead { id: LogReadId(id), result }, &mut effects);
+                let result = Proved::find(&disk.tier.chunks, &self.known, wanted);
+                self.shard.step(self.now, Event::Tier(TierDone::Read(id, result)), &mut effects);
                 continue;
             }
             if let Some((id, table, offset, len)) = next_block {

@@ -138,8 +138,9 @@ impl Swarm {
     /// There is a tier, and it fails if anything does.
     pub(crate) fn add_tier(&mut self, wanted: &[Fault]) {
         self.has_tier = true;
-        for config in self.configs.iter_mut().skip(1).step_by(2) {
-            Arc::make_mut(config).storage_class = Some("standard".into());
+        let classes = ["standard", "express"].into_iter().cycle();
+        for (config, class) in self.configs.iter_mut().skip(1).step_by(2).zip(classes) {
+            Arc::make_mut(config).storage_class = Some(class.into());
         }
         if wanted.contains(&Fault::TierFails) {
             self.faults.insert(Fault::TierFails, Fault::TierFails.mean_us());
@@ -171,7 +172,7 @@ impl Swarm {
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             has_tier: self.has_tier,
             tier_flush_us: 7_000_000,
-            has_express: false,
+            has_express: self.has_tier,
             default_class: model::config::MeteredClass::Native,
             accept_data_loss: false,
         }

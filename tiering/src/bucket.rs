@@ -19,10 +19,12 @@ use object_store::path::Path;
 use object_store::{
     BackoffConfig, Error, ListResult, ObjectMeta, ObjectStore, ObjectStoreExt, ObjectStoreScheme, PutMode, RetryConfig,
 };
+use tokio::task::JoinSet;
 use url::Url;
 
 use crate::chunk::{ChunkId, OpenChunk};
-use crate::find::{Failure, chunk_of, name};
+use crate::create::{Name, Sink};
+use crate::find::{CATALOGS, Failure, chunk_of, name};
 use crate::hedge::Usual;
 
 /// What this process has asked of buckets, as they charge for it.
@@ -163,15 +165,31 @@ impl Bucket {
         let path = self.path(name);
         let unreachable = |what: &str, error: &Error| Unfit::Unreachable(format!("{what}: {}", told(error)));
         let lies = |what: &str| Err(Unfit::Lies(format!("{what} (tried with the object {path})")));
-        let create = |bytes: &'static [u8]| self.store.put_opts(&path, bytes.into(), PutMode::Create.into());
-        create(b"millrace").await.map_err(|error| unreachable("an object cannot be created", &error))?;
-        let again = create(b"somebody").await;
+        // Some look whether a name is taken and then write: that shows only when several come at once.
+        let race = |writer: u8| {
+            let (store, path, object) = (Arc::clone(&self.store), path.clone(), [&b"millrace"[..], &[writer]].concat());
+            async move { store.put_opts(&path, object.into(), PutMode::Create.into()).await }
+        };
+        let raced = (0..RACERS).map(race).collect::<JoinSet<_>>().join_all().await;
+        let winners_count = raced.iter().filter(|created| created.is_ok()).count();
+        // One that was tried again may have found its own object.
+        let is_there = |created: &Result<_, _>| matches!(created, Ok(_) | Err(Error::AlreadyExists { .. }));
+        if let (false, Some(Err(error))) = (raced.iter().any(is_there), raced.first()) {
+            return Err(unreachable("an object cannot be created", error));
+        }
+        let again = race(RACERS).await;
         let part = self.store.get_range(&path, 4..8).await;
         let listed = self.store.list_with_delimiter(Some(&self.path("probe"))).await;
         // One that cannot be deleted is told of by the listing of a later look into the bucket.
         let _ = self.store.delete(&path).await;
         match again {
+            Err(Error::AlreadyExists { .. }) if winners_count > 1 => {
+                return lies("the bucket lets several create an object who come at once: two leaders could both store");
+            }
             Err(Error::AlreadyExists { .. }) => {}
+            Ok(_) if winners_count == 0 => {
+                return Err(Unfit::Unreachable("creates got in each other's way".to_owned()));
+            }
             Ok(_) => {
                 return lies(
                     "the bucket creates an object though there is one of that name: two leaders could both store",
@@ -188,22 +206,6 @@ impl Bucket {
             Ok(listed) if listed.objects.iter().any(|object| object.location == path) => Ok(()),
             Ok(_) => lies("the bucket does not list an object that is there"),
             Err(error) => Err(unreachable("objects cannot be listed", &error)),
-        }
-    }
-
-    /// Creates an object. One that is there already, since an earlier attempt was not heard of, is as good if it is the same.
-    ///
-    /// # Errors
-    /// When the bucket does not answer, or somebody else has used the name.
-    pub async fn create(&self, name: &str, object: Bytes) -> Result<(), Failure> {
-        count(&REQUESTS.writes);
-        match self.store.put_opts(&self.path(name), object.clone().into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(()),
-            Err(Error::AlreadyExists { .. }) => {
-                let other = || Failure::Lost(format!("{name}: somebody else stores chunks in this place, too"));
-                if self.whole(name).await? == object { Ok(()) } else { Err(other()) }
-            }
-            Err(error) => Err(failure(name, &error)),
         }
     }
 
@@ -336,11 +338,7 @@ impl Bucket {
     /// # Errors
     /// When the bucket does not answer.
     pub async fn own(&self, number: u32, id: &str) -> Result<(), Failure> {
-        let name = format!("{OWNERS}/{number:08x}");
-        match self.store.put_opts(&self.path(&name), id.to_owned().into(), PutMode::Create.into()).await {
-            Ok(_) | Err(Error::AlreadyExists { .. }) => Ok(()),
-            Err(error) => Err(failure(&name, &error)),
-        }
+        self.put_new(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await.map(drop)
     }
 
     /// The name of this place: that of whoever came first. It goes along when all objects are copied.
@@ -348,21 +346,8 @@ impl Bucket {
     /// # Errors
     /// When the bucket does not answer.
     pub async fn place(&self, new: &str) -> Result<String, Failure> {
-        match self.store.put_opts(&self.path(PLACE), new.to_owned().into(), PutMode::Create.into()).await {
-            Ok(_) | Err(Error::AlreadyExists { .. }) => {}
-            Err(error) => return Err(failure(PLACE, &error)),
-        }
+        self.put_new(PLACE, new.to_owned().into()).await?;
         Ok(String::from_utf8_lossy(&self.whole(PLACE).await?).into_owned())
-    }
-
-    /// All of an object.
-    ///
-    /// # Errors
-    /// When the bucket does not answer, or does not have it.
-    pub async fn whole(&self, name: &str) -> Result<Bytes, Failure> {
-        count(&REQUESTS.reads);
-        let got = self.store.get(&self.path(name)).await.map_err(|error| failure(name, &error))?;
-        got.bytes().await.map_err(|error| failure(name, &error))
     }
 
     /// Deletes an object. One that is not there is none that is missing.
@@ -394,15 +379,28 @@ impl Bucket {
     }
 }
 
-/// What the note of a group is called that goes with a chunk, and was made when this entry was the last one.
-#[must_use]
-pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) -> String {
-    format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
+impl Sink for Bucket {
+    async fn put_new(&self, name: &str, object: Bytes) -> Result<Name, Failure> {
+        count(&REQUESTS.writes);
+        match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(Name::Free),
+            Err(Error::AlreadyExists { .. }) => Ok(Name::Taken),
+            // A bucket that is not found may be made again, or be named rightly: nothing is lost by that.
+            Err(error) => Err(Failure::NotNow(format!("{name}: {}", told(&error)))),
+        }
+    }
+
+    async fn whole(&self, name: &str) -> Result<Bytes, Failure> {
+        count(&REQUESTS.reads);
+        let got = self.store.get(&self.path(name)).await.map_err(|error| failure(name, &error))?;
+        got.bytes().await.map_err(|error| failure(name, &error))
+    }
 }
 
 /// What is read of a chunk at first, when only its object is known.
 const ENDS_BYTES: u64 = 256 << 10;
-const CATALOGS: &str = "catalog";
+/// So many create the object of a probe at once.
+const RACERS: u8 = 4;
 const OWNERS: &str = "owner";
 const PLACE: &str = "place";
 /// A catalog that is larger goes in parts of this size.
@@ -432,21 +430,4 @@ fn retry() -> RetryConfig {
     let backoff =
         BackoffConfig { init_backoff: Duration::from_millis(50), max_backoff: Duration::from_secs(2), base: 2. };
     RetryConfig { backoff, max_retries: 6, retry_timeout: Duration::from_secs(20) }
-}
-
-#[cfg(test)]
-mod tests {
-    use object_store::memory::InMemory;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_create_that_is_tried_again_is_known_by_its_bytes() {
-        let bucket = Bucket::over(Arc::new(InMemory::new()));
-        for _ in 0..2 {
-            bucket.create("name", "ours".into()).await.expect("it is there, whichever attempt has made it");
-        }
-        assert!(matches!(bucket.create("name", "hers".into()).await, Err(Failure::Lost(_))));
-        assert_eq!(bucket.whole("name").await.expect("it is there"), "ours");
-    }
 }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use model::GroupId;
 use table::{BLOCK_BYTES, Builder, FileId, NotAdded, Place, Row, Table, TableId, Unreadable};
 
-use crate::pages::{Pages, PagesBuilder};
+use crate::pages::{Compression, Pages, PagesBuilder};
 
 /// Names a chunk among those of its group. A leader counts its own, and no two lead in one term: so a name is given once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,6 +41,29 @@ pub struct Chunk {
     pub arrived_s: (u32, u32),
 }
 
+/// How chunks are made. Whoever reads one need not know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Packing {
+    /// A chunk takes no more once it has so many bytes of frames.
+    pub chunk_bytes: usize,
+    /// Of its pages.
+    pub compression: Compression,
+}
+
+impl Packing {
+    /// A stream with so many bytes in a segment has chunks of its own: when they are trimmed, nothing of others keeps them or is written again.
+    #[must_use]
+    pub const fn large_bytes(self) -> usize {
+        self.chunk_bytes / 4
+    }
+}
+
+impl Default for Packing {
+    fn default() -> Self {
+        Self { chunk_bytes: 32 << 20, compression: Compression::Zstd }
+    }
+}
+
 /// Makes a chunk.
 #[derive(Debug)]
 pub struct ChunkBuilder {
@@ -64,9 +87,9 @@ pub struct OpenChunk {
 impl ChunkBuilder {
     /// Begins a chunk of a group.
     #[must_use]
-    pub fn new(group: GroupId, id: ChunkId) -> Self {
+    pub fn new(group: GroupId, id: ChunkId, compression: Compression) -> Self {
         let rows = Builder::new(TableId(id.number.into()), 0);
-        let pages = PagesBuilder::behind(header(group, id).to_vec());
+        let pages = PagesBuilder::behind(header(group, id).to_vec(), compression);
         Self { id, rows, open: None, arrived_s: (u32::MAX, 0), pages }
     }
 
@@ -86,6 +109,11 @@ impl ChunkBuilder {
         self.arrived_s = (self.arrived_s.0.min(frame.arrived_s), self.arrived_s.1.max(frame.arrived_s));
         parts.iter().for_each(|part| self.pages.put(part));
         Ok(())
+    }
+
+    /// About so many more bytes will come: what is there is not moved for them again and again.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.pages.reserve(bytes);
     }
 
     /// Bytes of frames so far.

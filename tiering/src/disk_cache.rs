@@ -126,6 +126,12 @@ impl DiskCache {
         });
     }
 
+    /// What came was not what the bucket should have.
+    pub(crate) fn forget(&self, part: Part) {
+        self.ring().places.remove(&part);
+        self.seen.remove(&part);
+    }
+
     fn put(&self, part: Part, bytes: &Bytes) {
         if self.ring().places.contains_key(&part) {
             return;

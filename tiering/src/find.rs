@@ -71,6 +71,9 @@ pub async fn frames<S: Source + Sync>(
         if part.len() as u64 == range.end - range.start {
             return Ok(page.slice(part));
         }
+        // A table may say anything: no more is set aside than the chunk has.
+        let bytes = (range.end - range.start).min(open.chunk().frames_bytes.into());
+        all.reserve(usize::try_from(bytes).unwrap_or(0).saturating_sub(all.len()));
         all.extend_from_slice(&page[part]);
     }
     if all.len() as u64 == range.end - range.start { Ok(all.freeze()) } else { Err(lacks_frames(group, open)) }
@@ -94,6 +97,16 @@ pub struct Wanted {
     pub arrived_s: u32,
     /// Frames of so many bytes will do; one that is larger comes whole.
     pub bytes_max: u32,
+    /// And those that have so many records.
+    pub records_max: u32,
+}
+
+impl Wanted {
+    /// A record of which nobody knows when it arrived, and as little else as can be.
+    #[must_use]
+    pub const fn one(group: GroupId, stream: StreamId, seq_num: u64) -> Self {
+        Self { group, stream, from_seq_num: seq_num, arrived_s: 0, bytes_max: 0, records_max: 1 }
+    }
 }
 
 /// Frames of one stream, the first of which has the record that was wanted.
@@ -303,7 +316,7 @@ pub(crate) async fn locate_in<S: Source + Sync>(
     chunk: &Chunk,
     wanted: Wanted,
 ) -> Result<Option<Located>, Failure> {
-    let Wanted { group, stream, from_seq_num, bytes_max, .. } = wanted;
+    let Wanted { group, stream, from_seq_num, .. } = wanted;
     let open = source.open(group, chunk).await?;
     let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: Goal::Any }, [open.table.clone()]);
     let (mut fetched, mut run) = (None, None::<Run>);
@@ -315,7 +328,7 @@ pub(crate) async fn locate_in<S: Source + Sync>(
             Step::Found(row) => {
                 let is_wanted = match &mut run {
                     None => row.covers(from_seq_num),
-                    Some(run) => run.takes(&row, bytes_max),
+                    Some(run) => run.takes(&row, wanted),
                 };
                 if !is_wanted {
                     break;
@@ -340,11 +353,12 @@ impl Run {
         Self { range: start..start + row.span_bytes as u64, end_seq_num: row.end_seq_num }
     }
 
-    fn takes(&mut self, row: &Row, bytes_max: u32) -> bool {
+    fn takes(&mut self, row: &Row, wanted: Wanted) -> bool {
         let end = row.place.offset + u64::from(row.span_bytes);
         let goes_on = row.place.offset == self.range.end
             && row.key.first_seq_num == self.end_seq_num
-            && end - self.range.start <= u64::from(bytes_max);
+            && end - self.range.start <= u64::from(wanted.bytes_max)
+            && self.end_seq_num - wanted.from_seq_num < u64::from(wanted.records_max);
         if goes_on {
             (self.range.end, self.end_seq_num) = (end, row.end_seq_num);
         }
@@ -364,3 +378,12 @@ pub fn chunk_of(object: &str) -> Option<ChunkId> {
 pub fn name(group: GroupId, ChunkId { term, number }: ChunkId) -> String {
     format!("{:08x}/{term:016x}-{number:08x}.chunk", group.0)
 }
+
+/// What the note of a group is called that goes with a chunk, and was made when this entry was the last one.
+#[must_use]
+pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) -> String {
+    format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
+}
+
+/// The folder of catalogs and notes.
+pub(crate) const CATALOGS: &str = "catalog";

@@ -9,6 +9,7 @@
 #[cfg(feature = "bucket")]
 pub mod bucket;
 mod chunk;
+mod create;
 #[cfg(feature = "bucket")]
 pub mod disk_cache;
 mod find;
@@ -18,13 +19,24 @@ mod memory;
 mod merge;
 mod pages;
 #[cfg(feature = "bucket")]
+mod readers;
+#[cfg(feature = "bucket")]
 pub mod shelf;
+#[cfg(test)]
+#[cfg(feature = "bucket")]
+mod weather;
+#[cfg(test)]
+#[cfg(feature = "bucket")]
+mod weather_tests;
+#[cfg(feature = "bucket")]
+pub mod zones;
 
-pub use chunk::{Chunk, ChunkBuilder, ChunkId, OpenChunk, ROW_BYTES};
+pub use chunk::{Chunk, ChunkBuilder, ChunkId, OpenChunk, Packing, ROW_BYTES};
+pub use create::{Name, Quorum, Sink, create};
 pub use find::{
-    Change, Failure, Found, Known, Located, Slice, Source, Wanted, chunk_of, find, frames, locate, name, rows_of,
-    streams_of,
+    Change, Failure, Found, Known, Located, Slice, Source, Wanted, chunk_of, find, frames, locate, name, note_name,
+    rows_of, streams_of,
 };
-pub use memory::Memory;
+pub use memory::{Memory, at_once};
 pub use merge::merge;
-pub use pages::{PAGE_BYTES, Pages};
+pub use pages::{Compression, PAGE_BYTES, Pages};

@@ -112,7 +112,11 @@ impl Memory {
     }
 }
 
-fn at_once<T>(future: impl Future<Output = T>) -> T {
+/// What comes of something that waits for nothing.
+///
+/// # Panics
+/// When it does.
+pub fn at_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
         Poll::Pending => unreachable!("memory does not wait"),

@@ -9,6 +9,7 @@ use table::Row;
 use crate::chunk::{Chunk, ChunkBuilder, ChunkId};
 use crate::find::{Failure, name};
 use crate::memory::Memory;
+use crate::pages::Compression;
 
 /// Makes a chunk that has all frames of these, as far as a row is wanted. They come with their whole objects. What two of them have goes in once.
 /// `is_whole` proves frames before they are copied.
@@ -16,8 +17,8 @@ use crate::memory::Memory;
 /// # Errors
 /// When one of them is damaged.
 pub fn merge(
-    group: GroupId,
-    id: ChunkId,
+    (group, id): (GroupId, ChunkId),
+    compression: Compression,
     parts: impl IntoIterator<Item = (Chunk, Bytes)>,
     wants: impl Fn(&Row) -> bool,
     is_whole: impl Fn(&[u8]) -> bool,
@@ -32,7 +33,7 @@ pub fn merge(
     }
     // Of those that begin alike, the longest first: what ends before another one has no place in a table.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
-    let (mut merged, mut last) = (ChunkBuilder::new(group, id), None::<Row>);
+    let (mut merged, mut last) = (ChunkBuilder::new(group, id, compression), None::<Row>);
     for (row, from) in rows {
         let is_there = last
             .is_some_and(|last| last.key.is_of(row.key.group, row.key.stream) && row.end_seq_num <= last.end_seq_num);

@@ -1,7 +1,7 @@
 //! The frames of a chunk, a page of them at a time: each is compressed by itself, so that a read needs no more than what is in its way.
 //!
 //! ```text
-//! pages     1 MiB of frames each, the last one what is left: as zstd, or as they are when that is no shorter
+//! pages     1 MiB of frames each, the last one what is left: as zstd, or as they are when that is hardly shorter
 //! directory bytes of each page in the object u32 | bytes of all frames u32 | crc u32 (over what comes before it)
 //! ```
 //! Whoever looks for frames counts them as they were before, from the first one on.
@@ -23,21 +23,29 @@ pub struct Pages {
     frames_bytes: u32,
 }
 
+/// Whether pages are compressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    /// None is.
+    None,
+    /// Those that get shorter by it.
+    Zstd,
+}
+
 /// Makes pages.
 #[derive(Debug)]
 pub(crate) struct PagesBuilder {
-    /// The object so far.
+    /// The object so far. The page that is not full yet ends it, as it is.
     out: Vec<u8>,
-    /// The page that is not full yet.
-    open: Vec<u8>,
+    compression: Compression,
     frames_bytes: usize,
     directory: Vec<u8>,
 }
 
 impl PagesBuilder {
     /// Puts pages behind what an object begins with.
-    pub(crate) const fn behind(out: Vec<u8>) -> Self {
-        Self { out, open: Vec::new(), frames_bytes: 0, directory: Vec::new() }
+    pub(crate) const fn behind(out: Vec<u8>, compression: Compression) -> Self {
+        Self { out, compression, frames_bytes: 0, directory: Vec::new() }
     }
 
     /// Bytes of frames so far.
@@ -45,36 +53,60 @@ impl PagesBuilder {
         self.frames_bytes
     }
 
+    /// So many more bytes will come.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes);
+    }
+
     pub(crate) fn put(&mut self, mut frames: &[u8]) {
-        self.frames_bytes += frames.len();
         while !frames.is_empty() {
-            let (now, later) = frames.split_at(frames.len().min(PAGE_LEN - self.open.len()));
-            self.open.extend_from_slice(now);
-            if self.open.len() == PAGE_LEN {
-                self.close();
+            let (now, later) = frames.split_at(frames.len().min(PAGE_LEN - self.frames_bytes % PAGE_LEN));
+            self.out.extend_from_slice(now);
+            self.frames_bytes += now.len();
+            if self.frames_bytes.is_multiple_of(PAGE_LEN) {
+                self.close(PAGE_LEN);
             }
             frames = later;
         }
     }
 
-    fn close(&mut self) {
-        let packed = zstd::bulk::compress(&self.open, ZSTD_LEVEL).ok();
-        let page = packed.filter(|packed| packed.len() < self.open.len()).unwrap_or_else(|| self.open.clone());
-        self.directory.extend_from_slice(&u32::try_from(page.len()).expect("a page is 1 MiB").to_le_bytes());
-        self.out.extend_from_slice(&page);
-        self.open.clear();
+    /// The last bytes are a page.
+    fn close(&mut self, len: usize) {
+        let start = self.out.len() - len;
+        if let Some(packed) = self.compression.pack(&self.out[start..]) {
+            self.out.truncate(start);
+            self.out.extend_from_slice(&packed);
+        }
+        let stored = u32::try_from(self.out.len() - start).expect("a page is 1 MiB");
+        self.directory.extend_from_slice(&stored.to_le_bytes());
     }
 
     /// The object so far, and the directory that is to end it.
     pub(crate) fn finish(mut self) -> (Vec<u8>, Vec<u8>) {
-        if !self.open.is_empty() {
-            self.close();
+        if !self.frames_bytes.is_multiple_of(PAGE_LEN) {
+            self.close(self.frames_bytes % PAGE_LEN);
         }
         let Self { out, frames_bytes, mut directory, .. } = self;
         directory.extend_from_slice(&u32::try_from(frames_bytes).expect("a chunk is far below 4 GiB").to_le_bytes());
         let crc = crc32c::crc32c(&directory);
         directory.extend_from_slice(&crc.to_le_bytes());
         (out, directory)
+    }
+}
+
+impl Compression {
+    /// A page as it is stored, unless that is as it is.
+    fn pack(self, page: &[u8]) -> Option<Vec<u8>> {
+        let shorter = |bytes: &[u8]| {
+            let packed = zstd::bulk::compress(bytes, ZSTD_LEVEL).ok();
+            packed.filter(|packed| packed.len() < bytes.len() - bytes.len() / SAVED_PART_MIN)
+        };
+        // Much is sealed or compressed by whoever appends it. A few looks say so, in a small part of the time.
+        let mut samples = page.chunks(SAMPLED_BYTES).map(|part| &part[..part.len().min(SAMPLE_BYTES)]);
+        match self {
+            Self::Zstd if page.len() <= SAMPLED_BYTES || samples.any(|it| shorter(it).is_some()) => shorter(page),
+            Self::Zstd | Self::None => None,
+        }
     }
 }
 
@@ -143,6 +175,12 @@ impl Pages {
 const PAGE_LEN: usize = 1 << 20;
 /// Whoever makes chunks shares the processors with whoever appends.
 const ZSTD_LEVEL: i32 = 1;
+/// A page that would lose no more than one byte in so many stays as it is: each read would pay for that little.
+const SAVED_PART_MIN: usize = 32;
+/// Of a page so many bytes are tried,
+const SAMPLE_BYTES: usize = 16 << 10;
+/// in so many.
+const SAMPLED_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -151,7 +189,7 @@ mod tests {
     use super::*;
 
     fn packed(parts: &[&[u8]]) -> (Vec<u8>, Vec<u8>) {
-        let mut builder = PagesBuilder::behind(Vec::new());
+        let mut builder = PagesBuilder::behind(Vec::new(), Compression::Zstd);
         parts.iter().for_each(|part| builder.put(part));
         builder.finish()
     }
@@ -175,7 +213,9 @@ mod tests {
             (state >> 56) as u8
         };
         let noise: Vec<u8> = (0..PAGE_LEN + 5).map(|_| noise()).collect();
-        for (frames, bytes_max) in [(&text, text.len() / 50), (&noise, noise.len())] {
+        let mixed = [&noise[..PAGE_LEN / 2], &text[..PAGE_LEN / 2]].concat();
+        assert_eq!(Compression::None.pack(&text[..PAGE_LEN]), None);
+        for (frames, bytes_max) in [(&text, text.len() / 50), (&noise, noise.len()), (&mixed, PAGE_LEN * 6 / 10)] {
             let (object, directory) = packed(&[frames]);
             let pages = Pages::read(&directory).expect("intact").expect("all of it");
             assert!(object.len() <= bytes_max && pages.stored_bytes() == object.len() as u64);

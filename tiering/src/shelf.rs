@@ -1,10 +1,11 @@
 //! What a process reads of the tier: the chunks that groups have, and parts of them in memory. Who reads on and on finds the next parts there.
+//!
+//! What is kept has not been proved yet. When it turns out damaged it is forgotten and asked for once more: it may have been damaged on its way.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::hash::Hash;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -17,10 +18,11 @@ use crate::bucket::Bucket;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::disk_cache::DiskCache;
 use crate::find::{
-    Change, Failure, Found, Known, Located, Slice, Source, Wanted, frames, locate, locate_in, name, pages_of,
-    streams_of, unpacked,
+    Change, Failure, Known, Located, Slice, Source, Wanted, frames, locate, locate_in, name, pages_of, streams_of,
+    unpacked,
 };
 use crate::pages::PAGE_BYTES;
+use crate::readers::{More, RUN_BYTES, Reader, Readers, Run};
 
 /// One for all shards of a process.
 #[derive(Debug)]
@@ -33,81 +35,9 @@ pub struct Shelf {
     pages: Cache<Page, Bytes, PageBytes>,
     /// What came from the bucket more than once, if there is a disk for it.
     disk: Option<Arc<DiskCache>>,
-    /// Those who read streams in order.
-    readers: Cache<(GroupId, StreamId), Arc<Mutex<Reader>>>,
-    crowd: Mutex<Crowd>,
+    readers: Mutex<Readers>,
     /// Pages that are read ahead at a time, for all readers.
     ahead: Arc<Semaphore>,
-}
-
-/// Who reads, counted for a second at a time: they share the memory for what is read ahead.
-#[derive(Debug)]
-struct Crowd {
-    since: Instant,
-    now: BTreeSet<(GroupId, StreamId)>,
-    before: usize,
-}
-
-impl Crowd {
-    /// Somebody reads. Returns how many do.
-    fn count(&mut self, reader: (GroupId, StreamId)) -> usize {
-        if self.since.elapsed() >= Duration::from_secs(1) {
-            (self.since, self.before) = (Instant::now(), std::mem::take(&mut self.now).len());
-        }
-        self.now.insert(reader);
-        self.now.len().max(self.before)
-    }
-}
-
-/// Who reads a stream in order, and what is read ahead of him.
-#[derive(Debug, Default)]
-struct Reader {
-    /// Where he goes on, if he does.
-    next: u64,
-    /// The chunk that he read last: nearly always it has what follows, too.
-    chunk: Option<ChunkId>,
-    /// So many bytes are to be ahead of him. 0 until he has gone on once.
-    wanted_bytes: u64,
-    /// Up to here they are in memory, or on their way,
-    ahead_to: u64,
-    /// in this chunk,
-    ahead_in: Option<ChunkId>,
-    /// and are so many.
-    ahead_bytes: u64,
-    /// Some are looked for.
-    is_busy: bool,
-}
-
-impl Reader {
-    /// He has read something. Returns from where on to read ahead, and how much, when that is due.
-    fn has_read(&mut self, wanted: Wanted, found: &Found, bytes_max: u64) -> Option<(u64, u64)> {
-        let goes_on = self.next == wanted.from_seq_num;
-        self.next = found.end_seq_num;
-        if !goes_on || self.ahead_to < found.end_seq_num {
-            (self.ahead_to, self.ahead_in, self.ahead_bytes) = (found.end_seq_num, self.chunk, 0);
-        }
-        if !goes_on {
-            self.wanted_bytes = 0;
-            return None;
-        }
-        self.ahead_bytes = self.ahead_bytes.saturating_sub(found.frames.len() as u64);
-        let wanted_bytes = (2 * self.wanted_bytes).clamp(AHEAD_BYTES_MIN.min(bytes_max), bytes_max);
-        // With so many readers each page is best read when it is wanted. Else a little at a time: what comes at once keeps the processors busy at once, and then
-        // he waits.
-        if self.is_busy || self.ahead_bytes + TOP_UP_BYTES > wanted_bytes || bytes_max < PAGE_BYTES {
-            return None;
-        }
-        (self.is_busy, self.wanted_bytes) = (true, wanted_bytes);
-        Some((self.ahead_to, self.wanted_bytes - self.ahead_bytes.min(self.wanted_bytes)))
-    }
-
-    /// More is on its way.
-    fn has_ahead(&mut self, open: &OpenChunk, end_seq_num: u64, bytes: u64) {
-        self.ahead_in = Some(open.chunk().id);
-        if self.ahead_to < end_seq_num {
-            (self.ahead_to, self.ahead_bytes) = (end_seq_num, self.ahead_bytes + bytes);
-        }
-    }
 }
 
 /// Something of a chunk.
@@ -150,8 +80,7 @@ impl Shelf {
             open: cache_of(1024, bytes_max / TABLES_PART, OpenBytes),
             pages: cache_of(pages, bytes_max - bytes_max / TABLES_PART, PageBytes),
             disk: disk.map(Arc::new),
-            readers: Cache::new(READERS_MAX),
-            crowd: Mutex::new(Crowd { since: Instant::now(), now: BTreeSet::new(), before: 1 }),
+            readers: Mutex::new(Readers::new(Instant::now())),
             ahead: Arc::new(Semaphore::new(AHEAD_PAGES_MAX)),
         }
     }
@@ -177,29 +106,66 @@ impl Shelf {
         after: Option<StreamId>,
         streams_max: usize,
     ) -> Result<(Vec<Slice>, bool), Failure> {
-        streams_of(self, chunk, after, streams_max).await
+        streams_of(self, chunk, after, streams_max).await.inspect_err(|_| self.forget_tables(chunk.0))
     }
 
-    /// Frames of a stream. Who has just read what comes before them gets what follows read ahead.
+    /// Frames of a stream, as `prove` gives them unless they are damaged. Who has just read what comes before them gets what follows read ahead.
     ///
     /// # Errors
     /// When the bucket does not answer, or does not have them.
-    pub async fn read(self: &Arc<Self>, wanted: Wanted) -> Result<Bytes, Failure> {
-        let reader =
-            self.readers.get_or_insert_with(&(wanted.group, wanted.stream), || Ok::<_, Failure>(Arc::default()))?;
-        let last = reader.lock().unwrap_or_else(PoisonError::into_inner).chunk;
-        let located = self.locate(last, wanted).await?;
-        reader.lock().unwrap_or_else(PoisonError::into_inner).chunk = Some(located.open.chunk().id);
-        let frames = frames(self.as_ref(), wanted.group, &located.open, located.range).await?;
-        let found = Found { frames, end_seq_num: located.end_seq_num };
-        let crowd =
-            self.crowd.lock().unwrap_or_else(PoisonError::into_inner).count((wanted.group, wanted.stream)) as u64;
-        let ahead_bytes_max = AHEAD_BYTES_MAX.min(self.pages.capacity() / 3 / crowd);
-        let more = reader.lock().unwrap_or_else(PoisonError::into_inner).has_read(wanted, &found, ahead_bytes_max);
-        if let Some((from_seq_num, bytes)) = more {
-            tokio::spawn(Arc::clone(self).read_ahead(Wanted { from_seq_num, ..wanted }, bytes, reader));
+    pub async fn read<T>(self: &Arc<Self>, wanted: Wanted, prove: impl Fn(&Bytes) -> Option<T>) -> Result<T, Failure> {
+        match self.read_once(wanted, &prove).await {
+            Err(Failure::Lost(_)) => {
+                self.forget_tables(wanted.group);
+                self.read_once(wanted, &prove).await
+            }
+            read @ (Ok(_) | Err(Failure::NotNow(_))) => read,
         }
-        Ok(found.frames)
+    }
+
+    async fn read_once<T>(self: &Arc<Self>, wanted: Wanted, prove: impl Fn(&Bytes) -> Option<T>) -> Result<T, Failure> {
+        let known = self.readers().of(wanted);
+        let last = known.as_ref().and_then(|reader| reader.ahead().chunk);
+        let located = self.locate(last, wanted).await?;
+        let Located { open, range, .. } = &located;
+        self.fetch(wanted.group, open, pages_of(range).skip(1));
+        self.note(wanted, &located, known);
+        let damaged = || Failure::Lost(format!("{}: frames are damaged", name(wanted.group, open.chunk().id)));
+        let read = frames(self.as_ref(), wanted.group, open, range.clone()).await;
+        let read = read.and_then(|frames| prove(&frames).ok_or_else(damaged));
+        if let Err(Failure::Lost(_)) = read {
+            self.forget_pages(wanted.group, open, pages_of(range));
+        }
+        read
+    }
+
+    /// Somebody reads this. If he is known, he goes on.
+    fn note(self: &Arc<Self>, wanted: Wanted, located: &Located, known: Option<Reader>) {
+        let (goes_on, reader, got) = (known.is_some(), known.unwrap_or_default(), run_of(located));
+        let count = self.readers().has_read(Instant::now(), wanted, wanted.from_seq_num..got.end_seq_num, &reader);
+        let bytes_max = AHEAD_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
+        let mut ahead = reader.ahead();
+        ahead.chunk = Some(got.chunk);
+        if goes_on && let Some(more) = ahead.has_read(got, bytes_max) {
+            tokio::spawn(Arc::clone(self).read_ahead(wanted, more, reader.clone()));
+        }
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Readers> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Nobody says in which chunk something could not be looked up, and these parts are few.
+    fn forget_tables(&self, group: GroupId) {
+        self.pages.retain(|(of, _, piece), _| *of != group || matches!(piece, Piece::Frames(_)));
+    }
+
+    fn forget_pages(&self, group: GroupId, open: &OpenChunk, numbers: Range<u64>) {
+        let id = open.chunk().id;
+        for (number, place) in numbers.map_while(|number| Some((number, open.page(number)?))) {
+            self.pages.remove(&(group, id, Piece::Frames(number)));
+            self.disk.iter().for_each(|disk| disk.forget((group, id, place.start)));
+        }
     }
 
     /// Looks for records that follow some in the chunk `last`: in that, in the next one, and then anywhere.
@@ -222,28 +188,36 @@ impl Shelf {
     }
 
     /// Has so many bytes in memory that follow, also where the stream goes on in another chunk.
-    async fn read_ahead(self: Arc<Self>, wanted: Wanted, mut bytes: u64, reader: Arc<Mutex<Reader>>) {
-        let mut next = wanted.from_seq_num;
-        'ahead: while bytes > 0 {
-            let wanted = Wanted { from_seq_num: next, bytes_max: u32::try_from(bytes).unwrap_or(u32::MAX), ..wanted };
+    async fn read_ahead(self: Arc<Self>, wanted: Wanted, mut more: More, reader: Reader) {
+        while more.bytes > 0 {
+            let bytes_max = u32::try_from(more.bytes.min(RUN_BYTES)).expect("a run is short");
+            let wanted = Wanted { from_seq_num: more.from_seq_num, bytes_max, records_max: u32::MAX, ..wanted };
             // At its end there is nothing more.
-            let last = reader.lock().unwrap_or_else(PoisonError::into_inner).ahead_in;
-            let Ok(located) = self.locate(last, wanted).await else { break };
-            let Located { open, range, end_seq_num } = located;
-            for page in pages_of(&range) {
-                // What has no turn is read when it is wanted: whoever jumps about would have more and more on its way.
-                let Ok(turn) = Arc::clone(&self.ahead).try_acquire_owned() else { break 'ahead };
-                let (shelf, open) = (Arc::clone(&self), open.clone());
-                tokio::spawn(async move {
-                    let _ = shelf.page(wanted.group, &open, page).await;
-                    drop(turn);
-                });
+            let Ok(located) = self.locate(Some(more.after), wanted).await else { break };
+            if !self.fetch(wanted.group, &located.open, pages_of(&located.range)) {
+                break;
             }
-            let len = range.end - range.start;
-            reader.lock().unwrap_or_else(PoisonError::into_inner).has_ahead(&open, end_seq_num, len);
-            (next, bytes) = (end_seq_num, bytes.saturating_sub(len));
+            let run = run_of(&located);
+            reader.ahead().push(run);
+            more =
+                More { from_seq_num: run.end_seq_num, after: run.chunk, bytes: more.bytes.saturating_sub(run.bytes) };
         }
-        reader.lock().unwrap_or_else(PoisonError::into_inner).is_busy = false;
+        reader.ahead().end();
+    }
+
+    /// Has pages come, and does not wait for them. False when there was no turn for one, which is then read when it is wanted: whoever jumps about would
+    /// have more and more on its way.
+    fn fetch(self: &Arc<Self>, group: GroupId, open: &OpenChunk, numbers: impl Iterator<Item = u64>) -> bool {
+        let id = open.chunk().id;
+        for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, Piece::Frames(*number)))) {
+            let Ok(turn) = Arc::clone(&self.ahead).try_acquire_owned() else { return false };
+            let (shelf, open) = (Arc::clone(self), open.clone());
+            tokio::spawn(async move {
+                let _ = shelf.page(group, &open, number).await;
+                drop(turn);
+            });
+        }
+        true
     }
 
     /// What is stored of a page of frames.
@@ -270,6 +244,10 @@ impl Shelf {
         let fetch = self.bucket.part(&name, place(number + 1)..place(number));
         self.pages.get_or_insert_async(&(group, chunk.id, Piece::Part(number)), in_time(fetch)).await
     }
+}
+
+const fn run_of(Located { open, range, end_seq_num }: &Located) -> Run {
+    Run { chunk: open.chunk().id, end_seq_num: *end_seq_num, bytes: range.end - range.start }
 }
 
 /// What is read ahead is new, and wanted once or twice: half of the memory is for that. By itself the cache would leave it 3 %, and let go of it before
@@ -329,11 +307,7 @@ impl Source for Shelf {
 const PART_BYTES: u64 = 256 << 10;
 /// What is known to be in chunks takes so small a part of the memory.
 const TABLES_PART: u64 = 8;
-/// Streams that are read ahead.
-const READERS_MAX: usize = 4096;
-const AHEAD_BYTES_MIN: u64 = 4 << 20;
 /// On their way for all readers together.
 const AHEAD_PAGES_MAX: usize = 64;
-/// Read ahead at once, at least.
-const TOP_UP_BYTES: u64 = 2 << 20;
+/// Ahead of one reader.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;

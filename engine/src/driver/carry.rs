@@ -187,6 +187,7 @@ fn failure(event: &Event) -> Option<(TriedAgain, &str)> {
         Event::Tier(TierDone::Stored(_, Err(reason))) => Some((TriedAgain::Tier, reason)),
         Event::CheckpointFailed { reason, .. } => Some((TriedAgain::Checkpoint, reason)),
         Event::LogRead { result: Err(ReadFailure::NotNow(reason)), .. } => Some((TriedAgain::Read, reason)),
+        Event::Tier(TierDone::Read(_, Err(tiering::Failure::NotNow(reason)))) => Some((TriedAgain::Read, reason)),
         Event::LogRead { .. }
         | Event::Request(_)
         | Event::BurstEnd

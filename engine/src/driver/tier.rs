@@ -13,11 +13,12 @@ use model::ShardId;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use table::{BlockAt, Table, TableId};
+use tiering::{Failure, Packing};
 
 use super::files::LogDir;
 use super::mailbox::Inbox;
 use super::tables::ReadAhead;
-use crate::event::{Cut, Event, LogReadId, ReadFailure, Stored, TierDone, TierJob};
+use crate::event::{Cut, Event, Stored, TierDone, TierJob};
 use crate::log::SegmentNo;
 
 /// Takes orders of all shards. Called on their threads, so it never waits.
@@ -63,8 +64,8 @@ impl TierOrder {
     ///
     /// # Errors
     /// When a file cannot be read, or is damaged.
-    pub fn cut(&self, cut: &Cut) -> Result<(Stored, Vec<u8>), String> {
-        let segment = open_segment(&self.log, cut.segment).map_err(|error| self.failed(&error))?;
+    pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
+        let segment = File::open(self.log.segment(cut.segment)).map_err(|error| self.failed(&error))?;
         let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
         let block = |table: &Table, at: BlockAt| {
             let open = tables.iter().position(|(id, _)| *id == at.table);
@@ -90,31 +91,25 @@ impl TierOrder {
             }
             Ok(None)
         };
-        let made = cut.perform(block, part);
-        // Whoever appends has more use for that memory.
-        let _ = fadvise(&segment, 0, None, Advice::DontNeed);
-        made
+        // Other groups find in the kernel's cache what this one reads. The oldest segments are stored first, so nobody comes back to this one.
+        if let Ok(done) = File::open(self.log.segment(SegmentNo(cut.segment.0.saturating_sub(2)))) {
+            let _ = fadvise(&done, 0, None, Advice::DontNeed);
+        }
+        cut.perform(packing, block, part)
     }
 
     fn failed(&self, error: &io::Error) -> String {
         format!("the log in {}: {error}", self.log.path().display())
     }
 
-    /// What became of it, but for reads.
+    /// What became of it.
     pub fn done(mut self, done: TierDone) {
-        self.tell(Event::Tier(done));
+        self.tell(done);
     }
 
-    /// What became of a [`TierJob::Read`].
-    pub fn read(mut self, result: Result<Bytes, ReadFailure>) {
-        if let TierJob::Read(id, _) = self.job {
-            self.tell(Event::LogRead { id: LogReadId(id), result });
-        }
-    }
-
-    fn tell(&mut self, event: Event) {
+    fn tell(&mut self, done: TierDone) {
         self.is_done = true;
-        self.inbox.tiered.push(event);
+        self.inbox.tiered.push(Event::Tier(done));
         self.inbox.doorbell.ring();
     }
 }
@@ -122,29 +117,19 @@ impl TierOrder {
 impl Drop for TierOrder {
     fn drop(&mut self) {
         let what = || "whoever has the tier gave it up".to_owned();
-        match &self.job {
-            _ if self.is_done => {}
-            TierJob::Store(cut) => self.tell(Event::Tier(TierDone::Stored(cut.group, Err(what())))),
-            TierJob::Look(..) => self.tell(Event::Tier(TierDone::Looked(Err(what())))),
-            TierJob::List(_) => self.tell(Event::Tier(TierDone::Listed(Err(what())))),
-            TierJob::Catalog(_) => self.tell(Event::Tier(TierDone::Written(Err(what())))),
-            TierJob::Merge(_) => self.tell(Event::Tier(TierDone::Merged(Err(what())))),
-            TierJob::WriteThrough(job) => {
-                self.tell(Event::Tier(TierDone::WrittenThrough(job.group, job.id, Err(what()))));
-            }
-            TierJob::Read(id, _) => {
-                self.tell(Event::LogRead { id: LogReadId(*id), result: Err(ReadFailure::NotNow(what())) });
-            }
-            TierJob::Know(..) | TierJob::Delete(..) => {}
-        }
+        let failed = match &self.job {
+            _ if self.is_done => return,
+            TierJob::Store(cut) => TierDone::Stored(cut.group, Err(what())),
+            TierJob::Look(..) => TierDone::Looked(Err(what())),
+            TierJob::List(_) => TierDone::Listed(Err(what())),
+            TierJob::Catalog(_) => TierDone::Written(Err(what())),
+            TierJob::Merge(_) => TierDone::Merged(Err(what())),
+            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(what())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(Failure::NotNow(what()))),
+            TierJob::Know(..) | TierJob::Delete(..) => return,
+        };
+        self.tell(failed);
     }
-}
-
-/// Opens a segment to read parts of it in any order, and has all of it read in its own order before.
-fn open_segment(log: &LogDir, segment: SegmentNo) -> io::Result<File> {
-    let file = File::open(log.segment(segment))?;
-    let _ = fadvise(&file, 0, None, Advice::WillNeed);
-    Ok(file)
 }
 
 /// How often a part of the log is read that the device does not give back, and the pause between.

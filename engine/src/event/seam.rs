@@ -69,7 +69,7 @@ pub enum Event {
         /// For the log.
         reason: String,
     },
-    /// An [`Effect::Tier`] ended, but for reads.
+    /// An [`Effect::Tier`] ended.
     Tier(TierDone),
     /// An [`Effect::Pause`] is over.
     Resumed,
@@ -165,7 +165,7 @@ pub enum Effect {
     },
     /// Do something with tables; then [`Event::TableDone`]. One is under way at a time.
     Table(TableJob),
-    /// Do something with the tier; then [`Event::Tier`], or [`Event::LogRead`], or nothing.
+    /// Do something with the tier; then [`Event::Tier`], or nothing.
     Tier(TierJob),
     /// Come back with [`Event::Resumed`] when others have had their turn. One is under way at a time.
     Pause,

@@ -6,14 +6,16 @@ use bytes::Bytes;
 use model::config::MeteredClass;
 use model::{GroupId, StreamId};
 use table::{Key, Row, Table};
-use tiering::{Change, Chunk, ChunkId, Slice, Wanted};
+use tiering::{Change, Chunk, ChunkId, Failure, Known, Memory, Slice, Wanted};
 
+use crate::format::extent::prove_from;
+use crate::format::frame::FrameHeader;
 use crate::format::place::{Geometry, SegmentNo};
 
 /// Something to do with the tier.
 #[derive(Debug, Clone)]
 pub enum TierJob {
-    /// Make a chunk of this and store it. One at a time for each group.
+    /// Make chunks of this and store them, as far as it has names for them ([`Cut::behind`]). One job at a time for each group.
     Store(Cut),
     /// Read frames of a stream, for the read with this number.
     Read(u64, Wanted),
@@ -36,8 +38,10 @@ pub enum TierJob {
 /// How something ended that was asked of the tier.
 #[derive(Debug, Clone)]
 pub enum TierDone {
-    /// [`TierJob::Store`]. What failed is asked for again later; likewise the others.
-    Stored(GroupId, Result<Stored, String>),
+    /// [`TierJob::Store`]: its chunks from the first one on, as far as they are there. What failed is asked for again later; likewise the others.
+    Stored(GroupId, Result<Vec<Stored>, String>),
+    /// [`TierJob::Read`], by its number.
+    Read(u64, Result<Proved, Failure>),
     /// [`TierJob::Look`].
     Looked(Result<Looked, String>),
     /// [`TierJob::List`].
@@ -48,6 +52,34 @@ pub enum TierDone {
     Merged(Result<Chunk, String>),
     /// [`TierJob::WriteThrough`], by the name of the chunk. What failed is not asked for again: it comes with its segment.
     WrittenThrough(GroupId, ChunkId, Result<(), String>),
+}
+
+/// Frames out of the tier, each of which is as it was written. Whoever has the tier proves them: so a shard's thread need not, and what was damaged on its way
+/// can be asked for again.
+#[derive(Debug, Clone)]
+pub struct Proved {
+    /// Each with its payload; at least one.
+    pub(crate) frames: Vec<(FrameHeader, Bytes)>,
+    /// Bytes of all of them.
+    pub(crate) bytes: usize,
+}
+
+impl Proved {
+    /// `None` when any of them is damaged, or there is none.
+    #[must_use]
+    pub fn of(bytes: &Bytes) -> Option<Self> {
+        let (proved, _) = prove_from(bytes, 0).ok().filter(|(proved, _)| !proved.is_empty())?;
+        let frames = proved.iter().map(|(frame, payload, _)| (*frame, bytes.slice_ref(payload))).collect();
+        Some(Self { frames, bytes: bytes.len() })
+    }
+
+    /// The same of what chunks in memory have.
+    ///
+    /// # Errors
+    /// When they lack it, or it is damaged.
+    pub fn find(memory: &Memory, known: &Known, wanted: Wanted) -> Result<Self, Failure> {
+        Self::of(&memory.find(known, wanted)?.frames).ok_or_else(|| Failure::Lost("frames are damaged".to_owned()))
+    }
 }
 
 /// Chunks of a group that are to be one, or one that is to be smaller.
@@ -124,8 +156,10 @@ pub struct Cut {
     pub geometry: Geometry,
     /// Only what comes behind this, when there was too much of it for one chunk.
     pub after: Option<Key>,
-    /// What the chunk is called.
+    /// What the chunk is called,
     pub id: ChunkId,
+    /// and how many names there are from that on, for it and those that follow.
+    pub names_count: u32,
     /// The tables that say what is in the segment, and more.
     pub tables: Vec<Arc<Table>>,
     /// What is damaged here, by the key of its row, as another replica has it.

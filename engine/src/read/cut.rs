@@ -1,14 +1,21 @@
 //! Makes a chunk for the tier of what a group has in a segment: the rows of its table say where that is.
 
+mod rows;
+mod sorted;
+
+use std::ops::Range;
+
 use bytes::Bytes;
 use model::mutation::planted;
-use table::{Block, BlockAt, FileId, Key, Place, Row, Step, Table, Union};
-use tiering::{Chunk, ChunkBuilder, merge};
+use table::{Block, BlockAt, FileId, Key, Place, Row, Table};
+use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, Packing, merge, name, note_name};
 
 use crate::format::extent::prove_from;
 use crate::format::frame::{FrameHeader, LOST};
 use crate::log::tier::{Cut, Merge, Stored, WriteThrough};
 use crate::log::{BLOCK_BYTES, Lsn};
+use crate::read::cut::rows::Rows;
+use crate::read::cut::sorted::{Sorted, span_of};
 use crate::read::whole::{frames_of, remains_of};
 
 impl Merge {
@@ -16,7 +23,11 @@ impl Merge {
     ///
     /// # Errors
     /// What is damaged.
-    pub fn perform(&self, objects: impl IntoIterator<Item = Bytes>) -> Result<(Chunk, Vec<u8>), String> {
+    pub fn perform(
+        &self,
+        compression: Compression,
+        objects: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(Chunk, Vec<u8>), String> {
         let parts = self.chunks.iter().copied().zip(objects);
         let wants = |row: &Row| {
             self.kept.as_ref().is_none_or(|kept| {
@@ -24,24 +35,27 @@ impl Merge {
                 at.is_ok_and(|at| kept[at].1 < row.end_seq_num)
             })
         };
-        let made = merge(self.group, self.id, parts, wants, |frames| prove_from(frames, 0).is_ok());
+        let made = merge((self.group, self.id), compression, parts, wants, |frames| prove_from(frames, 0).is_ok());
         made.map_err(|failure| failure.to_string())
     }
 }
 
 impl WriteThrough {
-    /// Makes the chunk of its frames, if there are any.
+    /// Makes its objects, each with its name: the chunk of its frames, and its note, as far as it has these.
     ///
     /// # Errors
     /// When they do not belong together.
-    pub fn perform(&self) -> Result<Option<(Chunk, Vec<u8>)>, String> {
+    pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, String> {
         let mut frames: Vec<_> = self.frames.iter().collect();
         frames.sort_unstable_by_key(|(row, _)| row.key);
-        let mut chunk = ChunkBuilder::new(self.group, self.id);
+        let mut chunk = ChunkBuilder::new(self.group, self.id, compression);
         for (row, frame) in frames {
             chunk.push(row, &[frame]).map_err(|error| error.to_string())?;
         }
-        chunk.finish().map_err(|error| error.to_string())
+        let chunk = chunk.finish().map_err(|error| error.to_string())?;
+        let chunk = chunk.map(|(_, object)| (name(self.group, self.id), object.into()));
+        let note = self.note.as_ref().map(|note| (note_name(self.group, note.index, self.id), note.bytes.clone()));
+        Ok(chunk.into_iter().chain(note).collect())
     }
 }
 
@@ -54,82 +68,115 @@ impl Cut {
     /// What `block` and `log` say.
     pub fn perform(
         &self,
-        mut block: impl FnMut(&Table, BlockAt) -> Result<Block, String>,
+        packing: Packing,
+        block: impl FnMut(&Table, BlockAt) -> Result<Block, String>,
         mut log: impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
     ) -> Result<(Stored, Vec<u8>), String> {
-        let begin = self.after.unwrap_or(Key { group: self.group, ..Key::MIN });
-        let mut rows = Union::from(self.tables.iter().cloned(), &begin);
-        let mut chunk = ChunkBuilder::new(self.group, self.id);
-        let mut fetched = None::<(BlockAt, Block)>;
-        let (mut last, mut next, mut damaged, mut lacks_damaged) = (self.after, None, None, false);
-        loop {
-            let has = |at: BlockAt| fetched.as_ref().filter(|(here, _)| *here == at).map(|(_, block)| block.clone());
-            let mut looks_left = LOOKS;
-            match rows.step(has, |row| row.key.group > self.group || self.wants(row), &mut looks_left) {
-                Step::Need(at) => {
-                    let table = self.tables.iter().find(|table| table.info().id == at.table);
-                    fetched = Some((at, block(table.expect("it asks for its own tables"), at)?));
-                }
-                Step::Paused => {}
-                Step::Found(row) if row.key.group == self.group => {
-                    let lent = self.lent.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
-                    for (row, frame) in lent.into_iter().flat_map(|frames| frames.iter()) {
-                        chunk.push(row, &[frame]).map_err(|error| error.to_string())?;
-                    }
-                    // What nobody has is looked for here once more.
-                    if lent.is_none_or(|frames| frames.is_empty())
-                        && !self.put(&mut chunk, &row, lent.is_some(), &mut log)?
-                    {
-                        if lent.is_none() {
-                            (next, damaged) = (last, Some(row));
-                            break;
-                        }
-                        lacks_damaged = true;
-                    }
-                    last = Some(row.key);
-                    if chunk.frames_bytes() >= CHUNK_BYTES {
-                        next = Some(row.key);
-                        break;
+        let mut rows = Rows::new(self, packing, block);
+        let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
+        let (mut last, mut damaged, mut lacks_damaged) = (self.after, None, false);
+        'rows: while let Some(some) = Some(rows.take(SORTED_BYTES)?).filter(|some| !some.is_empty()) {
+            if rows.are_large() && last == self.after {
+                chunk.reserve(packing.chunk_bytes + packing.large_bytes());
+            }
+            let sorted = if rows.are_large() { Sorted::default() } else { Sorted::of(self, &some, &mut log)? };
+            for row in some {
+                match self.put(&mut chunk, &row, &sorted, &mut log)? {
+                    Put::All => {}
+                    Put::Remains => lacks_damaged = true,
+                    Put::Nothing => {
+                        damaged = Some(row);
+                        break 'rows;
                     }
                 }
-                Step::Found(_) | Step::Nothing => break,
+                last = Some(row.key);
             }
         }
+        let next = last.filter(|_| damaged.is_some() || rows.has_more());
         let made: Option<(Chunk, Vec<u8>)> = chunk.finish().map_err(|error| error.to_string())?;
         let (chunk, object) = made.map_or((None, Vec::new()), |(chunk, object)| (Some(chunk), object));
         Ok((Stored { chunk, next, damaged, lacks_damaged }, object))
     }
 
-    fn wants(&self, row: &Row) -> bool {
-        row.key.group == self.group
-            && row.place.file == FileId(self.segment.0)
-            && self.after.is_none_or(|after| row.key > after)
+    /// The next chunk of the same job, behind what this one has come to. It may be made while this one is on its way.
+    #[must_use]
+    pub fn behind(&self, stored: &Stored) -> Option<Self> {
+        let after = stored.next.filter(|_| stored.damaged.is_none() && self.names_count > 1)?;
+        let id = ChunkId { number: self.id.number + 1, ..self.id };
+        Some(Self { after: Some(after), id, names_count: self.names_count - 1, lent: None, ..self.clone() })
     }
 
-    /// False when records of the row are damaged. Then it puts nothing, or, where nobody has them, what is left with gaps in between.
+    /// Does all of the job, one chunk after the other: `store` makes one and stores it. What was stored before a failure counts.
+    ///
+    /// # Errors
+    /// When the first one fails.
+    pub fn one_by_one(&self, mut store: impl FnMut(&Self) -> Result<Stored, String>) -> Result<Vec<Stored>, String> {
+        let mut all = vec![store(self)?];
+        let mut next = self.behind(&all[0]);
+        while let Some((cut, Ok(stored))) = next.as_ref().map(|cut| (cut, store(cut))) {
+            all.push(stored);
+            next = cut.behind(&stored);
+        }
+        Ok(all)
+    }
+
     fn put(
         &self,
         chunk: &mut ChunkBuilder,
         row: &Row,
-        is_lost: bool,
+        sorted: &Sorted,
         log: &mut impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
-    ) -> Result<bool, String> {
-        let start = row.place.offset - row.place.offset % BLOCK_BYTES as u64;
-        let end = (row.place.offset + u64::from(row.span_bytes)).next_multiple_of(BLOCK_BYTES as u64);
-        let piece = log(start, u32::try_from(end - start).expect("a row is a few MiB"))?;
-        let base = Lsn(self.segment.0 * self.geometry.segment_bytes + start);
-        let piece = piece.map(|piece| (base, piece));
-        let frames = piece.clone().and_then(|piece| frames_of(row, piece, self.geometry, &mut u32::MAX.clone()));
-        let is_whole = frames.is_some();
-        let frames = frames.or_else(|| is_lost.then(|| remains_of(row, piece, self.geometry)));
-        let Some(frames) = frames else { return Ok(false) };
+    ) -> Result<Put, String> {
+        let lent = self.lent.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
+        // What nobody has is looked for here once more.
+        if let Some(frames) = lent.filter(|frames| !frames.is_empty()) {
+            let pushed = frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]));
+            return pushed.map(|()| Put::All).map_err(|error| error.to_string());
+        }
+        let (frames, put) = match sorted.frames_of(row) {
+            Some(frames) => (frames, Put::All),
+            None => {
+                let piece = self.piece(span_of(row), log)?;
+                match piece.clone().and_then(|piece| frames_of(row, piece, self.geometry, &mut u32::MAX.clone())) {
+                    Some(frames) => (frames, Put::All),
+                    None if lent.is_some() => (remains_of(row, piece, self.geometry), Put::Remains),
+                    None => return Ok(Put::Nothing),
+                }
+            }
+        };
         let frames = planted!(&frames[..], ChunkLacksFrame => &frames[usize::from(frames.len() > 1)..]);
         // What is in the tier already is not stored again.
         for (header, payload) in frames.iter().filter(|(header, _)| !header.is_tiered()) {
             chunk.push(&row_of(header), &[&header.encode(), payload]).map_err(|error| error.to_string())?;
         }
-        Ok(is_whole)
+        Ok(put)
     }
+
+    /// Where the segment begins in the log.
+    const fn base(&self) -> Lsn {
+        Lsn(self.segment.0 * self.geometry.segment_bytes)
+    }
+
+    /// The blocks of the segment that have a part of it, and where they are in the log.
+    fn piece(
+        &self,
+        part: Range<u64>,
+        log: &mut impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
+    ) -> Result<Option<(Lsn, Bytes)>, String> {
+        let (start, end) =
+            (part.start - part.start % BLOCK_BYTES as u64, part.end.next_multiple_of(BLOCK_BYTES as u64));
+        let piece = log(start, u32::try_from(end - start).expect("a row is a few MiB"))?;
+        Ok(piece.map(|piece| (self.base().plus(start), piece)))
+    }
+}
+
+/// What has gone into a chunk of a row.
+enum Put {
+    All,
+    /// Records of it are damaged, and nobody has them: what is left, with gaps in between.
+    Remains,
+    /// Records of it are damaged, and others may have them.
+    Nothing,
 }
 
 /// What a row says that stands for one frame. Its place is the chunk's to know.
@@ -150,7 +197,5 @@ pub(crate) fn row_of(frame: &FrameHeader) -> Row {
     }
 }
 
-/// A chunk takes no more rows once it has so many bytes.
-const CHUNK_BYTES: usize = 32 << 20;
-/// Rows between two looks at what was found.
-const LOOKS: u32 = 4096;
+/// Frames of small streams that are picked out of the log in one pass. With what says where they belong they take up to four times as much.
+const SORTED_BYTES: usize = 8 << 20;

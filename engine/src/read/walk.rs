@@ -1,6 +1,8 @@
 //! Walks a piece of the log and picks the frames of one stream out of it. It looks at each frame on its way, so whoever
 //! walks says how far, and how many frames he may look at.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use model::mutation::planted;
 use model::{GroupId, StreamId};
@@ -35,7 +37,7 @@ pub struct Walk {
     /// Whether payloads are proved: those that come from the device.
     proves: bool,
     group: GroupId,
-    stream: StreamId,
+    streams: RangeInclusive<StreamId>,
 }
 
 impl Walk {
@@ -50,7 +52,13 @@ impl Walk {
     ) -> Self {
         let at_of = |place: Lsn| usize::try_from(place.0 - base.0).unwrap_or(usize::MAX);
         let (at, end) = (at_of(from), at_of(until).min(bytes.len()));
-        Self { bytes, base, at, end, proves, group, stream }
+        Self { bytes, base, at, end, proves, group, streams: stream..=stream }
+    }
+
+    /// Picks frames of the streams behind its own as well, up to this one.
+    #[must_use]
+    pub fn up_to(self, last: StreamId) -> Self {
+        Self { streams: *self.streams.start()..=last, ..self }
     }
 
     /// Where the walk is.
@@ -85,7 +93,7 @@ impl Walk {
             let payload = self.at + FRAME_HEADER_BYTES..self.at + frame.frame_bytes();
             self.at = payload.end;
             if !matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
-                || frame.stream != self.stream
+                || !self.streams.contains(&frame.stream)
                 || frame.group != self.group
             {
                 continue;

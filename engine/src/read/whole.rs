@@ -20,12 +20,23 @@ pub(crate) fn frames_of(
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
     let entry = IndexEntry::of_row(row, geometry);
     let mut walk = Walk::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
-    let mut frames = Vec::with_capacity(row.frames_count as usize);
-    let (mut next, mut bytes) = (row.key.first_seq_num, 0);
     // A row is copied whole, or not at all.
     let mut looks = u32::MAX;
+    let next = || if let Step::Frame(header, payload) = walk.step(&mut looks) { Some((header, payload)) } else { None };
+    let frames = whole_row(row, std::iter::from_fn(next))?;
+    *looks_left = looks_left.saturating_sub(u32::MAX - looks);
+    Some(frames)
+}
+
+/// The same out of the frames that its stream has in its span.
+pub(crate) fn whole_row(
+    row: &Row,
+    mut there: impl Iterator<Item = (FrameHeader, Bytes)>,
+) -> Option<Vec<(FrameHeader, Bytes)>> {
+    let mut frames = Vec::with_capacity(row.frames_count as usize);
+    let (mut next, mut bytes) = (row.key.first_seq_num, 0);
     while next < row.end_seq_num {
-        let Step::Frame(header, payload) = walk.step(&mut looks) else { return None };
+        let (header, payload) = there.next()?;
         // What was moved to this segment lies among its own frames, and comes before them.
         if header.end_seq_num() <= next {
             continue;
@@ -37,7 +48,6 @@ pub(crate) fn frames_of(
         next = header.end_seq_num();
         frames.push((header, payload));
     }
-    *looks_left = looks_left.saturating_sub(u32::MAX - looks);
     (next == row.end_seq_num).then_some(frames)
 }
 

@@ -366,9 +366,15 @@ impl Group {
 
     /// Names a chunk, while it leads.
     pub(crate) fn name_chunk(&mut self) -> Option<ChunkId> {
+        self.name_chunks(1)
+    }
+
+    /// The first of so many, one behind the other.
+    pub(crate) fn name_chunks(&mut self, count: u32) -> Option<ChunkId> {
         let lead = self.lead.as_mut()?;
-        lead.chunks_count += 1;
-        Some(ChunkId { term: self.replica.term(), number: lead.chunks_count })
+        let number = lead.chunks_count + 1;
+        lead.chunks_count += count;
+        Some(ChunkId { term: self.replica.term(), number })
     }
 
     /// The index of the entry that covers what is staged now.

@@ -136,6 +136,16 @@ impl PendingRead {
         self.limits.count = Some(self.limits.count.map_or(count, |before| before.min(count)));
     }
 
+    /// What its answer may hold.
+    pub(crate) const fn limits(&self) -> ReadLimits {
+        self.limits
+    }
+
+    /// Nobody waits for the answer any more.
+    pub(crate) const fn is_cancelled(&self) -> bool {
+        self.is_cancelled
+    }
+
     /// About when it arrived, if that was found in tables.
     pub(crate) fn arrived_s(&self) -> u32 {
         let entries = self.found.iter().flat_map(|found| found.entries.iter().rev());
@@ -265,8 +275,7 @@ impl Shard {
         let (read, block) = match waiting {
             Waiting::Log(read) => (read, None),
             Waiting::Block(read, at) => (read, Some(at)),
-            Waiting::Tier(read) if read.is_cancelled => return,
-            Waiting::Tier(read) => return self.tier_read(read, result, effects),
+            Waiting::Tier(_) => unreachable!("what the tier has comes proved"),
             Waiting::Sweep(first) => return self.swept_blocks(now, first, result, effects),
             Waiting::Peer(to, base) => return self.peers.behind.read(to, base, result),
             Waiting::Mover(base) => {

@@ -125,6 +125,9 @@ pub(crate) struct Rig {
     pub(crate) held_reads: Option<Vec<Effect>>,
     /// The tier takes nothing.
     pub(crate) tier_is_away: bool,
+    pub(crate) packing: tiering::Packing,
+    /// Of the log, read to make chunks.
+    pub(crate) cut_bytes: u64,
     /// What other replicas were told.
     pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
     known: tiering::Known,
@@ -235,6 +238,8 @@ impl Rig {
             held_jobs: None,
             held_reads: None,
             tier_is_away: false,
+            packing: tiering::Packing::default(),
+            cut_bytes: 0,
             to_peers: vec![],
             known: tiering::Known::default(),
             making: None,
@@ -362,7 +367,7 @@ impl Rig {
                     self.disk.tier.part(merge.group, chunk.id, 0..chunk.bytes).expect("it is there")
                 };
                 let objects: Vec<_> = merge.chunks.iter().map(whole).collect();
-                let (chunk, object) = merge.perform(objects).expect("nothing is damaged");
+                let (chunk, object) = merge.perform(self.packing.compression, objects).expect("nothing is damaged");
                 self.disk.tier.put(merge.group, merge.id, object);
                 self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
             }
@@ -370,7 +375,8 @@ impl Rig {
                 let result = if self.tier_is_away {
                     Err("503 slow down".to_owned())
                 } else {
-                    if let Some((_, object)) = job.perform().expect("frames are in order") {
+                    let objects = job.perform(self.packing.compression).expect("frames are in order");
+                    if let Some((_, object)) = objects.into_iter().find(|(name, _)| name.ends_with(".chunk")) {
                         self.disk.tier.put(job.group, job.id, object);
                     }
                     self.disk.notes.entry(job.group).or_default().extend(job.note.map(|note| note.bytes));
@@ -383,26 +389,26 @@ impl Rig {
             }
             TierJob::Store(cut) => {
                 assert!(self.disk.segments.contains_key(&cut.segment), "segment {} has no file", cut.segment.0);
+                let Disk { tables, segments, tier, .. } = &mut self.disk;
                 let block = |table: &Table, at: BlockAt| {
                     let offset = table.offset(at.block) as usize;
-                    table
-                        .block(at.block, &self.disk.tables[&at.table][offset..offset + 4096])
-                        .map_err(|e| e.to_string())
+                    table.block(at.block, &tables[&at.table][offset..offset + 4096]).map_err(|e| e.to_string())
                 };
-                let log = |offset: u64, len: u32| {
-                    let file = &self.disk.segments[&cut.segment];
-                    Ok(Some(file[offset as usize..][..len as usize].to_vec().into()))
-                };
-                let (stored, object) = cut.perform(block, log).expect("nothing is damaged");
-                if stored.chunk.is_some() {
-                    self.disk.tier.put(cut.group, cut.id, object);
-                }
-                self.step(Event::Tier(TierDone::Stored(cut.group, Ok(stored))));
+                let all = cut.one_by_one(|cut| {
+                    let log = |offset: u64, len: u32| {
+                        self.cut_bytes += u64::from(len);
+                        Ok(Some(segments[&cut.segment][offset as usize..][..len as usize].to_vec().into()))
+                    };
+                    let (stored, object) = cut.perform(self.packing, block, log).expect("nothing is damaged");
+                    if stored.chunk.is_some() {
+                        tier.put(cut.group, cut.id, object);
+                    }
+                    Ok(stored)
+                });
+                self.step(Event::Tier(TierDone::Stored(cut.group, all)));
             }
             TierJob::Read(id, wanted) => {
-                let found = self.disk.tier.find(&self.known, wanted).map(|found| found.frames);
-                let result = found.map_err(|failure| ReadFailure::Device(failure.to_string()));
-                self.step(Event::LogRead { id: LogReadId(id), result });
+                self.step(Event::Tier(TierDone::Read(id, Proved::find(&self.disk.tier, &self.known, wanted))));
             }
         }
     }

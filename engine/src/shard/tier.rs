@@ -12,21 +12,21 @@ mod catalog;
 mod collect;
 mod merge;
 mod pace;
+mod read;
 mod rest;
 pub(crate) mod through;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::GroupId;
 use model::mutation::{Mutation, planted};
-use model::{Failure, GroupId, Unavailable};
 use smallvec::SmallVec;
 use table::{Key, Row};
-use tiering::{Change, Chunk, ChunkId, Wanted};
+use tiering::{Change, Chunk, ChunkId};
 
-use crate::event::{Effect, Effects, LogReadId, Now, ReadFailure, Reply};
-use crate::format::extent::prove_from;
+use crate::event::{Effect, Effects, Now};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier::{Cut, Lent, Stored, TierDone, TierJob};
@@ -34,7 +34,6 @@ use crate::read::cut::row_of;
 use crate::shard::append::full_bytes;
 use crate::shard::borrow::Mender;
 use crate::shard::group::Group;
-use crate::shard::read::{PendingRead, Waiting};
 use crate::shard::state::State;
 use crate::shard::tier::catalog::Catalogs;
 use crate::shard::tier::collect::Garbage;
@@ -73,7 +72,7 @@ pub(crate) struct Tier {
     through: SegmentNo,
     /// Those up to here were let go of, as far as anything was in them.
     let_go_to: SegmentNo,
-    /// By the position of a group: what is under way for it. Few groups at a time, and of each one chunk.
+    /// By the position of a group: what is under way for it. Few groups at a time, and of each one job.
     works: BTreeMap<usize, Work>,
     /// Nothing is begun before this time, after a failure.
     retry_at_us: Option<u64>,
@@ -100,10 +99,10 @@ pub(crate) struct Tier {
 #[derive(Debug)]
 enum Work {
     Storing(Storing),
-    /// It is stored, and there was no room yet to tell its group.
-    Stored(Storing, Stored),
-    /// Its group is told by this entry.
-    Telling(Storing, Stored, u64),
+    /// These are stored, and there was no room yet to tell their group of the first.
+    Stored(Storing, VecDeque<Stored>),
+    /// It is told of that by this entry.
+    Telling(Storing, VecDeque<Stored>, u64),
     /// What comes next, behind this, is damaged here, and others are asked for it.
     Mending(Storing, Option<Key>),
     /// Nobody has lent it, and maybe it comes back while the log has room. Where all have said that they lack it: which row it is.
@@ -113,6 +112,7 @@ enum Work {
 #[derive(Debug, Clone, Copy)]
 struct Storing {
     segment: SegmentNo,
+    /// The first of [`NAMES`].
     id: ChunkId,
     /// What the segment has up to here was stored before.
     after: Option<Key>,
@@ -200,14 +200,16 @@ impl Tier {
         self.merging.look();
     }
 
-    /// The chunk of a group that may be in the bucket, and is in no list yet.
-    fn chunk_under_way(&self, group: usize) -> Option<ChunkId> {
-        let (Work::Storing(storing)
-        | Work::Stored(storing, _)
-        | Work::Telling(storing, ..)
-        | Work::Mending(storing, _)
-        | Work::Stuck(storing, ..)) = self.works.get(&group)?;
-        Some(storing.id)
+    /// Chunks of a group that may be in the bucket, and in no list yet.
+    fn chunks_under_way(&self, group: usize) -> impl Iterator<Item = ChunkId> {
+        self.works.get(&group).into_iter().flat_map(|work| {
+            let (Work::Storing(storing)
+            | Work::Stored(storing, _)
+            | Work::Telling(storing, ..)
+            | Work::Mending(storing, _)
+            | Work::Stuck(storing, ..)) = work;
+            (0..NAMES).map(|at| ChunkId { number: storing.id.number + at, ..storing.id })
+        })
     }
 
     /// Groups of which something is under way. What is stuck is in nobody's way.
@@ -397,15 +399,18 @@ impl Shard {
         effects: &mut Effects,
     ) {
         let group = &mut self.state.groups[at];
-        let id = group.name_chunk().expect("what is stored is of a group that is led here");
+        let id = group.name_chunks(NAMES).expect("what is stored is of a group that is led here");
         let tables = self.tables.speaking_for(segment);
-        let cut = Cut { group: group.id, segment, geometry: self.geometry, after, id, tables, lent };
+        let cut =
+            Cut { group: group.id, segment, geometry: self.geometry, after, id, names_count: NAMES, tables, lent };
         self.tier.works.insert(at, Work::Storing(Storing { segment, id, after }));
         effects.push(Effect::Tier(TierJob::Store(cut)));
     }
 
+    /// Of what groups lack, the oldest: a segment comes free only when all of them have stored it.
     fn next_to_store(&mut self) -> Option<(usize, SegmentNo)> {
         let Self { tier, state, tables, space, .. } = self;
+        let mut next = None;
         for (at, group) in state.groups.iter_mut().enumerate() {
             // With an entry of its term the term is on disk, and no other leader gives the same names to chunks.
             let is_sure = group.applied_term == group.replica.term();
@@ -423,18 +428,20 @@ impl Shard {
                 let lacks = state.ends.of(segment, at).is_none_or(|end| end > group.agreed.tiered.up_to);
                 // One that went before there was a tier had nothing that anybody needed.
                 if lacks && space.has(segment) {
-                    return Some((at, segment));
+                    next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((at, segment)));
+                    break;
                 }
                 lead.stored_to = segment;
             }
         }
-        None
+        next
     }
 
     /// The tier has done something, or could not.
     pub(crate) fn tier_done(&mut self, now: Now, done: TierDone, effects: &mut Effects) {
         match done {
             TierDone::Stored(group, result) => self.stored(now, group, result, effects),
+            TierDone::Read(id, result) => return self.tier_read(id, result, effects),
             TierDone::Looked(result) => self.looked(now, result, effects),
             TierDone::Listed(result) => self.listed(now, result, effects),
             TierDone::Written(result) => self.catalog_written(now, result, effects),
@@ -450,8 +457,8 @@ impl Shard {
         group.lead.is_some() && group.replica.term() == term && !self.is_draining
     }
 
-    /// A chunk is stored, or was not.
-    fn stored(&mut self, now: Now, group: GroupId, result: Result<Stored, String>, effects: &mut Effects) {
+    /// Chunks are stored, or none was.
+    fn stored(&mut self, now: Now, group: GroupId, result: Result<Vec<Stored>, String>, effects: &mut Effects) {
         let at = self.state.group(group).expect("what is stored is of a group of this shard");
         let Some(Work::Storing(storing)) = self.tier.works.remove(&at) else {
             unreachable!("what is stored was asked for")
@@ -459,13 +466,15 @@ impl Shard {
         match result {
             // Nobody waits for it any more.
             Ok(_) if self.is_draining => {}
-            Ok(stored) => {
+            Ok(all) => {
                 self.tier.answers.heard();
                 self.tier.is_away = false;
-                self.stats.tier_lost_rows_total += u64::from(stored.lacks_damaged);
-                self.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
-                self.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
-                self.tier.works.insert(at, Work::Stored(storing, stored));
+                for stored in &all {
+                    self.stats.tier_lost_rows_total += u64::from(stored.lacks_damaged);
+                    self.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
+                    self.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
+                }
+                self.tier.works.insert(at, Work::Stored(storing, all.into()));
                 self.tell_stored(now, at, effects);
             }
             Err(_) => {
@@ -482,12 +491,12 @@ impl Shard {
 
     /// Tells the group of what is stored, and goes on when it knows.
     fn tell_stored(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        let (storing, stored, told) = match self.tier.works.remove(&at) {
-            Some(Work::Stored(storing, stored)) => (storing, stored, None),
-            Some(Work::Telling(storing, stored, index)) => (storing, stored, Some(index)),
+        let (storing, mut all, told) = match self.tier.works.remove(&at) {
+            Some(Work::Stored(storing, all)) => (storing, all, None),
+            Some(Work::Telling(storing, all, index)) => (storing, all, Some(index)),
             None | Some(Work::Storing(_) | Work::Mending(..) | Work::Stuck(..)) => unreachable!("something is stored"),
         };
-        let Storing { segment, id, .. } = storing;
+        let (Storing { segment, id, .. }, stored) = (storing, all[0]);
         if !self.leads_in(at, id.term) {
             // Whoever leads now stores it again. What is in the bucket is in no group's list.
             if Mutation::ZombieChunkCounted.is_on() && told.is_none() {
@@ -503,17 +512,22 @@ impl Shard {
         let is_news = stored.chunk.is_some() || up_to > group.agreed.tiered.up_to;
         match told {
             Some(index) if group.applied_index < index => {
-                self.tier.works.insert(at, Work::Telling(storing, stored, index));
+                self.tier.works.insert(at, Work::Telling(storing, all, index));
             }
             None if is_news => {
                 if !self.make_room(now, CONTROL_BYTES_MAX, effects) {
-                    self.tier.works.insert(at, Work::Stored(storing, stored));
+                    self.tier.works.insert(at, Work::Stored(storing, all));
                     return;
                 }
                 let index = self.state.groups[at].next_index();
                 self.stage_control(at, ControlOp::ChangeChunks { put: stored.chunk, up_to, gone: Vec::new() }, None);
-                self.tier.works.insert(at, Work::Telling(storing, stored, index));
+                self.tier.works.insert(at, Work::Telling(storing, all, index));
                 self.flush(now, effects);
+            }
+            Some(_) | None if all.len() > 1 => {
+                all.pop_front();
+                self.tier.works.insert(at, Work::Stored(storing, all));
+                self.tell_stored(now, at, effects);
             }
             Some(_) | None => {
                 if let Some(row) = stored.damaged {
@@ -602,46 +616,6 @@ impl Shard {
         let segments = self.tables.left().0.saturating_sub(self.tier.through.0);
         if self.config.has_tier { segments * self.geometry.segment_bytes } else { 0 }
     }
-
-    /// Asks the tier for records that the log has let go of.
-    pub(crate) fn read_tier(&mut self, read: PendingRead, effects: &mut Effects) {
-        self.last_read += 1;
-        let id = LogReadId(self.last_read);
-        let (target, from_seq_num, arrived_s) = (read.target(), read.next(), read.arrived_s());
-        let stream = target.incarnation.expect("a read knows its stream");
-        let wanted = Wanted { group: target.group, stream, from_seq_num, arrived_s, bytes_max: READ_BYTES };
-        self.reads.insert(id, Waiting::Tier(read));
-        self.stats.tier_reads_total += 1;
-        effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
-    }
-
-    /// The tier has answered a read.
-    pub(crate) fn tier_read(&mut self, read: PendingRead, result: Result<Bytes, ReadFailure>, effects: &mut Effects) {
-        let failed = |what| Reply::Failed(Failure::Corrupt(what));
-        match result {
-            Ok(bytes) => match prove_from(&bytes, 0) {
-                Ok((proved, _)) if !proved.is_empty() => {
-                    self.work.add(proved.len() as u64);
-                    let frames: Vec<_> =
-                        proved.iter().map(|(frame, payload, _)| (*frame, bytes.slice_ref(payload))).collect();
-                    let what =
-                        format!("shard {}: the tier lacks these records, or has them damaged", self.config.shard.0);
-                    self.go_on_with(read, (&frames, bytes.len()), what, effects);
-                }
-                Ok(_) | Err(_) => {
-                    let what = format!(
-                        "shard {}: what the tier has of stream {} from record {} on is damaged; `millrace tier verify` names the object",
-                        self.config.shard.0,
-                        read.target().stream,
-                        read.next()
-                    );
-                    effects.reply(read.to(), failed(what));
-                }
-            },
-            Err(ReadFailure::NotNow(_)) => effects.reply(read.to(), Reply::Failed(Unavailable::TierAway.into())),
-            Err(ReadFailure::Device(what)) => effects.reply(read.to(), failed(what)),
-        }
-    }
 }
 
 /// See [`Ends`].
@@ -650,14 +624,13 @@ pub(crate) const UNKNOWN: u64 = u64::MAX;
 const KEPT_FREE: u64 = 5;
 /// Or so much of half of it.
 const KEPT_FREE_PART: u64 = 4;
-/// Frames that a read takes at once: no more than a step may look at, however small they are.
-const READ_BYTES: u32 = 512 << 10;
 /// Groups of which something is stored at a time: a bucket is slow, and has room for many.
 const WORKS_MAX: usize = 4;
+/// Chunks of a group that may be on their way together: one at a time, a busy stream would be written faster than a bucket takes it.
+const NAMES: u32 = 16;
 /// How often is looked whether a damaged part of the log has come back.
 const UNSTICK_US: u64 = 10_000_000;
 /// When more segments wait for a tier that takes nothing, with the one that is written, that is left only when it is full.
 const LEFT_EARLY_MAX: u64 = 3;
 /// Pause after something could not be stored.
 const RETRY_US: u64 = 1_000_000;
-const _: () = assert!(READ_BYTES >= tiering::ROW_BYTES);

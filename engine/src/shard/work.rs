@@ -5,7 +5,7 @@
 //! whatever grows with what is stored is done in portions, and [`StepKind::work_max`] says what a step of a kind may take at
 //! most. The simulator holds every step to it; `/metrics` shows the longest, with the processor time that drivers measure.
 
-use crate::event::{Event, Op};
+use crate::event::{Event, Op, TierDone};
 
 macro_rules! kinds {
     ($($variant:ident, $name:literal, $doc:literal;)*) => {
@@ -78,7 +78,7 @@ impl StepKind {
             },
             Event::BurstEnd => Self::Seal,
             Event::ExtentDurable { .. } => Self::Apply,
-            Event::LogRead { .. } => Self::LogRead,
+            Event::LogRead { .. } | Event::Tier(TierDone::Read(..)) => Self::LogRead,
             Event::SegmentReady { .. } | Event::SegmentFailed { .. } => Self::Segment,
             Event::CheckpointWritten | Event::CheckpointFailed { .. } => Self::Checkpoint,
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => Self::Tables,

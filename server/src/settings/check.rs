@@ -47,6 +47,12 @@ impl Settings {
         if !(1..=TIER_FLUSH_SECS_MAX).contains(&self.tier_flush_secs) {
             return Err(format!("tier-flush-secs is {}, and may be 1 to {TIER_FLUSH_SECS_MAX}", self.tier_flush_secs));
         }
+        if !(TIER_CHUNK_BYTES_MIN..=TIER_CHUNK_BYTES_MAX).contains(&self.tier_chunk_bytes) {
+            return Err(format!(
+                "tier-chunk-bytes is {}, and may be {TIER_CHUNK_BYTES_MIN} to {TIER_CHUNK_BYTES_MAX}",
+                self.tier_chunk_bytes
+            ));
+        }
         if self.tier.is_empty() && (self.storage_class == StorageClass::Standard || !self.tier_express.is_empty()) {
             return Err("tier is empty, and the storage classes standard and express need one".to_owned());
         }
@@ -151,6 +157,10 @@ const THREADS_MAX: u16 = 256;
 const SEGMENT_BYTES_MIN: ByteSize = ByteSize(16 << 20);
 /// A log of the engine has no fewer.
 const SEGMENTS_MIN: u64 = 4;
+/// Smaller ones would be merged again,
+const TIER_CHUNK_BYTES_MIN: ByteSize = ByteSize(8 << 20);
+/// and larger ones take too long on a slow line.
+const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);
 /// A month: who wants none of it soon has no use for a tier.
 const TIER_FLUSH_SECS_MAX: u64 = 30 * 86_400;
 /// A leader that was slow to tell its group of what it had stored must have done so by then, or have lost the lead.

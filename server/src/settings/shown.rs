@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{AuthChoice, DriverChoice, StorageClass};
+use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::access::root_setting::{RootToken, RootTokenFile};
 use crate::admission::setting::NameLimits;
 use crate::http::origin::Origins;
@@ -86,6 +86,7 @@ shown_quoted! {
     Origins => |o| o.to_string();
     DriverChoice => |d| format!("{d:?}").to_lowercase();
     StorageClass => |class| format!("{class:?}").to_lowercase();
+    TierCompression => |c| format!("{c:?}").to_lowercase();
     LogFormat => |f| format!("{f:?}").to_lowercase();
     AuthChoice => |a| format!("{a:?}").to_lowercase();
     PeerCompression => |c| format!("{c:?}").to_lowercase();

@@ -13,7 +13,7 @@ use crate::http::origin::Origins;
 use crate::listen_address::{ListenAddress, PeerListen};
 use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
-use crate::settings::{AuthChoice, DriverChoice, StorageClass};
+use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::size::ByteSize;
 
 /// A value that can be read from a flag or a variable.
@@ -79,7 +79,7 @@ macro_rules! choices {
         }
     })+ };
 }
-choices!(DriverChoice StorageClass AuthChoice LogFormat PeerCompression);
+choices!(DriverChoice StorageClass TierCompression AuthChoice LogFormat PeerCompression);
 
 macro_rules! with_words_of_their_own {
     ($($type:ty)+) => { $(impl Written for $type {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine::event::Proved;
 use engine::format::catalog;
 use engine::shard::TieredGroup;
 use model::GroupId;
 use table::Row;
 use tiering::bucket::{Bucket, Dated};
-use tiering::{Chunk, ChunkId, Failure, OpenChunk, Source, name, rows_of};
+use tiering::{Chunk, ChunkId, Failure, Memory, OpenChunk, Sink as _, Source, name, rows_of};
 use tokio::task::JoinSet;
 
 /// Refuses a bucket that somebody has written to a moment ago.
@@ -88,6 +89,17 @@ pub(crate) fn tell_missing(group: GroupId, listed: &[Chunk], objects: &[(ChunkId
     missing.inspect(|chunk| eprintln!("{} is missing", name(group, chunk.id))).count()
 }
 
+/// Reads all of a chunk, and holds every byte of it against its checksum.
+pub(crate) async fn prove(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), Failure> {
+    let mut memory = Memory::default();
+    memory.put(group, id, bucket.whole(&name(group, id)).await?);
+    let damaged = || Failure::Lost(format!("{}: frames are damaged", name(group, id)));
+    for (chunk, _) in memory.chunks_of(group)? {
+        Proved::of(&memory.frames_of((group, &chunk))?).ok_or_else(damaged)?;
+    }
+    Ok(())
+}
+
 /// Does the same for each, so many at a time. What is lost is left out, told and counted.
 pub(crate) async fn for_each<T, R: Send + 'static, F: Future<Output = Result<R, Failure>> + Send + 'static>(
     mut todo: Vec<T>,
@@ -106,7 +118,7 @@ pub(crate) async fn for_each<T, R: Send + 'static, F: Future<Output = Result<R, 
             Some(Ok(Ok(result))) => done.push(result),
             Some(Ok(Err(Failure::Lost(why)))) => {
                 lost += 1;
-                eprintln!("left out: {why}");
+                eprintln!("damaged or missing: {why}");
             }
             Some(Ok(Err(Failure::NotNow(why)))) => return Err(why),
             Some(Err(error)) => return Err(error.to_string()),

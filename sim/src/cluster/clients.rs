@@ -174,7 +174,8 @@ impl Cluster {
     }
 
     fn config_of(&self, stream: usize) -> Arc<ResolvedStreamConfig> {
-        let storage_class = self.is_through(stream).then(|| "standard".into());
+        let storage_class =
+            self.is_through(stream).then(|| if stream % 4 == 1 { "standard" } else { "express" }.into());
         Arc::new(StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 

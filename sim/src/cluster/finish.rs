@@ -109,9 +109,10 @@ impl Cluster {
         if !config.has_tier {
             return Ok(());
         }
-        let groups: Vec<_> = self.nodes[self.members()[0]].applied.keys().map(|id| self.tier.group(*id)).collect();
+        let tier = self.tier.without_zone(self.last);
+        let groups: Vec<_> = self.nodes[self.members()[0]].applied.keys().map(|id| tier.group(*id)).collect();
         let (log, _) = noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0))?;
-        let disk = Disk::restored(config.segment_bytes, self.tier.clone(), log);
+        let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = Scratch::recover(config, &disk, self.now(0)).map_err(|error| error.text)?;
         for stream in (0..STREAMS).filter(|stream| self.is_through(*stream)).collect::<Vec<_>>() {
             let ask = |_: &mut Self, op| scratch.ask(&disk, op).ok_or_else(|| "a read waits for a write".to_owned());

@@ -1,7 +1,7 @@
 //! A burst of a shard: events in, effects out; and how the disk answers.
 
 use engine::event::{
-    BasinChange, CheckpointPart, Effect, Event, GroupMessage, LogReadId, Op, Request, TableJob, TierDone, TierJob,
+    BasinChange, CheckpointPart, Effect, Event, GroupMessage, Op, Request, TableJob, TierDone, TierJob,
 };
 use engine::log::space::SPARE_SEGMENTS;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
@@ -15,6 +15,7 @@ use crate::disk::{Work, WorkId, look_in, merge_in};
 use crate::node::{CheckpointPhase, TablesPhase};
 use crate::truth::BatchTruth;
 use crate::violation::{Rule, Violation, broken};
+use crate::zones::Weather;
 
 impl World {
     /// Puts an event before a shard.
@@ -232,7 +233,7 @@ impl World {
             Effect::Tier(TierJob::Delete(group, chunks)) => {
                 self.coverage.point(Point::TierDeleted);
                 let disk = &mut self.nodes[node].seats[usize::from(shard.0)].disk;
-                chunks.iter().for_each(|chunk| disk.tier.chunks.delete(group, *chunk));
+                disk.tier.delete(group, &chunks);
                 Ok(())
             }
             Effect::Tier(job) => {
@@ -384,7 +385,7 @@ impl World {
             let mut lost =
                 stream.batches.iter().filter(|b| b.places().any(lies_there) && !b.places().any(is_elsewhere));
             let is_tiered = |batch: &&BatchTruth| {
-                let wanted = Wanted { group, stream: id, from_seq_num: batch.first, arrived_s: 0, bytes_max: 0 };
+                let wanted = Wanted::one(group, id, batch.first);
                 seat.config.has_tier && seat.disk.read_tier(wanted).is_ok()
             };
             if let Some(batch) = lost.find(|batch| !is_tiered(batch)) {
@@ -484,7 +485,7 @@ impl World {
             }
             Work::Tier(TierJob::Read(id, wanted)) => {
                 let result = self.nodes[node].seats[at].disk.read_tier(wanted);
-                self.give(node, shard, Event::LogRead { id: LogReadId(id), result });
+                self.give(node, shard, Event::Tier(TierDone::Read(id, result)));
             }
             Work::Tier(TierJob::Look(group, chunk, after)) => {
                 let looked = look_in(&self.nodes[node].seats[at].disk.tier.chunks, (group, &chunk), after);
@@ -492,7 +493,7 @@ impl World {
             }
             // Whoever is that early has to be careful.
             Work::Tier(TierJob::List(group)) => {
-                let listed = self.nodes[node].seats[at].disk.tier.chunks.names_of(group).collect();
+                let listed = self.nodes[node].seats[at].disk.tier.list(group);
                 self.give(node, shard, Event::Tier(TierDone::Listed(Ok(listed))));
             }
             Work::Tier(TierJob::Catalog(part)) => {
@@ -507,7 +508,7 @@ impl World {
             Work::Tier(TierJob::WriteThrough(job)) => {
                 self.coverage.point(Point::WrittenThrough);
                 let (group, id) = (job.group, job.id);
-                let written = self.nodes[node].seats[at].disk.tier.write_through(job);
+                let written = self.nodes[node].seats[at].disk.tier.write_through(&job, Weather::Mild);
                 self.give(node, shard, Event::Tier(TierDone::WrittenThrough(group, id, written)));
             }
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {}

@@ -329,13 +329,14 @@ pub(super) fn check_reads(
 pub(super) fn check_restore(seat: &crate::node::Seat, now: Now) -> Result<bool, Violation> {
     let ids: Vec<_> = seat.truth.groups().map(|group| group.id()).collect();
     let is_known = ids.iter().all(|id| seat.disk.tier.has_catalog(*id));
-    let groups: Vec<_> = ids.iter().map(|id| seat.disk.tier.group(*id)).collect();
+    let tier = seat.disk.tier.without_zone(now.mono_us);
+    let groups: Vec<_> = ids.iter().map(|id| tier.group(*id)).collect();
     let restored = noted_basins(&groups).and_then(|basins| restore(&seat.config, groups, &basins, 0));
     let (log, _) = match restored {
         Ok(restored) => restored,
         Err(why) => return broken(Rule::ComesBack, format!("the tier cannot be restored: {why}")),
     };
-    let disk = Disk::restored(seat.config.segment_bytes, seat.disk.tier.clone(), log);
+    let disk = Disk::restored(seat.config.segment_bytes, tier, log);
     let mut scratch = match Scratch::recover(seat.config.clone(), &disk, now) {
         Ok(scratch) => scratch,
         Err(error) => return broken(Rule::ComesBack, format!("what was restored is refused: {error}")),

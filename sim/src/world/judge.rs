@@ -263,7 +263,7 @@ impl World {
             return broken(Rule::Atomic, what);
         }
         let seat = &mut self.nodes[node].seats[usize::from(pending.shard.0)];
-        if seat.config.has_tier && appended.class == MeteredClass::Standard {
+        if seat.config.has_tier && appended.class != MeteredClass::Native {
             let group = pending.named.as_ref().expect("requests on streams name one").group;
             let promised = seat.promised.entry((group, appended.stream)).or_default();
             *promised = (*promised).max(end);

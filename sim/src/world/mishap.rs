@@ -1,7 +1,7 @@
 //! Faults that come by the clock, and work of a disk that fails.
 
 use bytes::Bytes;
-use engine::event::{Event, LogReadId, ReadFailure, TableJob, TierDone, TierJob};
+use engine::event::{Event, ReadFailure, TableJob, TierDone, TierJob};
 use engine::log::SegmentNo;
 use engine::shard::LogImage;
 use model::ShardId;
@@ -13,6 +13,7 @@ use crate::coverage::Fault;
 use crate::disk::{Disk, Work, WorkId, merge_in};
 use crate::node::{Rot, TablesPhase};
 use crate::violation::Violation;
+use crate::zones::Weather;
 
 impl World {
     /// A fault happens, and the next one of its kind is on its way.
@@ -169,18 +170,14 @@ impl World {
                 Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into())))
             }
             Work::Tier(TierJob::Read(id, _)) => {
-                Event::LogRead { id: LogReadId(id), result: Err(ReadFailure::NotNow(SLOW_DOWN.into())) }
+                Event::Tier(TierDone::Read(id, Err(tiering::Failure::NotNow(SLOW_DOWN.into()))))
             }
             Work::Tier(TierJob::Look(..)) => Event::Tier(TierDone::Looked(Err(SLOW_DOWN.into()))),
             Work::Tier(TierJob::List(_)) => Event::Tier(TierDone::Listed(Err(SLOW_DOWN.into()))),
             Work::Tier(TierJob::Catalog(_)) => Event::Tier(TierDone::Written(Err(SLOW_DOWN.into()))),
             Work::Tier(TierJob::WriteThrough(job)) => {
-                let (group, id) = (job.group, job.id);
-                if self.rng.one_in(2) {
-                    // It is there, and nobody was told.
-                    let _ = self.nodes[node].seats[at].disk.tier.write_through(job);
-                }
-                Event::Tier(TierDone::WrittenThrough(group, id, Err(SLOW_DOWN.into())))
+                let written = self.nodes[node].seats[at].disk.tier.write_through(&job, Weather::Rough);
+                Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
             }
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {
                 unreachable!("that is no work")

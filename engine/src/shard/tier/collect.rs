@@ -234,9 +234,9 @@ impl Shard {
     fn keep_strays(&self, at: usize, objects: &mut Vec<ChunkId>) {
         let chunks = self.state.groups[at].agreed.tiered.chunks.iter().map(|chunk| chunk.id);
         let chunks = chunks.rev().skip(planted!(0, StaleListTrusted => 1));
-        let under_way = [self.tier.chunk_under_way(at), self.tier.merging.under_way(at)];
+        let under_way = self.tier.chunks_under_way(at).chain(self.tier.merging.under_way(at));
         let dropped = self.tier.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
-        let known = chunks.chain(under_way.into_iter().flatten()).chain(self.tier.answers.objects(at)).chain(dropped);
+        let known = chunks.chain(under_way).chain(self.tier.answers.objects(at)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
         objects.retain(|id| !known.contains(id));
     }

@@ -1,0 +1,59 @@
+//! Reads of records that the log has let go of: the tier is asked for as much as the answer holds.
+
+use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
+use model::{Failure, Unavailable};
+use tiering::Wanted;
+
+use crate::event::{Effect, Effects, LogReadId, Proved, Reply, TierJob};
+use crate::shard::Shard;
+use crate::shard::read::{PendingRead, Waiting};
+
+impl Shard {
+    /// Asks the tier.
+    pub(crate) fn read_tier(&mut self, read: PendingRead, effects: &mut Effects) {
+        self.last_read += 1;
+        let (target, limits) = (read.target(), read.limits());
+        let at_most = |limit: Option<u64>, of_batch: u64| {
+            let of_answer = limits.batches.clamp(1, BATCHES_MAX) as u64 * of_batch;
+            u32::try_from(limit.unwrap_or(u64::MAX).min(of_answer)).expect("an answer is a few MiB")
+        };
+        let wanted = Wanted {
+            group: target.group,
+            stream: target.incarnation.expect("a read knows its stream"),
+            from_seq_num: read.next(),
+            arrived_s: read.arrived_s(),
+            bytes_max: at_most(limits.bytes, BATCH_METERED_BYTES_MAX),
+            records_max: at_most(limits.count, BATCH_RECORDS_MAX as u64),
+        };
+        self.reads.insert(LogReadId(self.last_read), Waiting::Tier(read));
+        self.stats.tier_reads_total += 1;
+        effects.push(Effect::Tier(TierJob::Read(self.last_read, wanted)));
+    }
+
+    /// The tier has answered.
+    pub(super) fn tier_read(&mut self, id: u64, result: Result<Proved, tiering::Failure>, effects: &mut Effects) {
+        let Some(Waiting::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
+            unreachable!("only reads that were asked for end")
+        };
+        let shard = self.config.shard.0;
+        match result {
+            _ if read.is_cancelled() => {}
+            Ok(Proved { frames, bytes }) => {
+                self.work.add(frames.len() as u64);
+                let what = format!("shard {shard}: the tier lacks these records, or has them damaged");
+                self.go_on_with(read, (&frames, bytes), what, effects);
+            }
+            Err(tiering::Failure::NotNow(_)) => effects.reply(read.to(), Reply::Failed(Unavailable::TierAway.into())),
+            Err(tiering::Failure::Lost(what)) => {
+                let what = format!(
+                    "shard {shard}: what the tier has from record {} on is damaged or gone: {what}",
+                    read.next()
+                );
+                effects.reply(read.to(), Reply::Failed(Failure::Corrupt(what)));
+            }
+        }
+    }
+}
+
+/// A frame has a record at least, so the frames of so many batches are no more than a step may look at, with the rows that they begin and end in.
+const BATCHES_MAX: usize = 4;

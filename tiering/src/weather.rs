@@ -1,0 +1,156 @@
+//! An object store in memory that does what real ones do on a bad day, for tests.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+
+use crate::bucket::Bucket;
+
+/// What becomes of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    None,
+    /// 500 or 503, after the client's own attempts.
+    Refused,
+    /// The credentials have expired.
+    Forbidden,
+    /// There is no such bucket.
+    Gone,
+    /// It is never answered.
+    Hangs,
+    /// It is done, and the answer is lost.
+    Unheard,
+    /// 409: another create of that name seems to be under way.
+    Conflict,
+    /// The condition of a create is not looked at.
+    Overwrites,
+    /// It is looked at, and some time later the object is written.
+    Races,
+    /// The body ends early.
+    Truncated,
+    /// All bytes of the body are others.
+    Garbled,
+    /// A list lacks what is new.
+    Stale,
+}
+
+/// The store.
+#[derive(Debug, Default)]
+pub(crate) struct Weather {
+    objects: InMemory,
+    /// Of the next requests, and of all behind them.
+    faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
+    reads_count: AtomicUsize,
+}
+
+impl Weather {
+    pub(crate) fn bucket() -> (Arc<Self>, Bucket) {
+        let weather = Arc::new(Self::default());
+        (Arc::clone(&weather), Bucket::over(weather))
+    }
+
+    pub(crate) fn next(&self, faults: &[Fault]) {
+        self.faults.lock().unwrap().0 = faults.iter().copied().collect();
+    }
+
+    pub(crate) fn always(&self, fault: Fault) {
+        self.faults.lock().unwrap().1 = Some(fault);
+    }
+
+    pub(crate) fn reads_count(&self) -> usize {
+        self.reads_count.load(Ordering::Relaxed)
+    }
+
+    /// The fault of this request, unless it is not carried out at all.
+    async fn fault(&self, path: &Path) -> Result<Fault> {
+        let fault = {
+            let (next, always) = &mut *self.faults.lock().unwrap();
+            next.pop_front().or(*always).unwrap_or(Fault::None)
+        };
+        let (path, source) = (path.to_string(), format!("{fault:?}").into());
+        match fault {
+            Fault::Refused => Err(Error::Generic { store: "weather", source }),
+            Fault::Forbidden => Err(Error::PermissionDenied { path, source }),
+            Fault::Gone => Err(Error::NotFound { path, source }),
+            Fault::Conflict => Err(Error::AlreadyExists { path, source }),
+            Fault::Hangs => pending().await,
+            Fault::None
+            | Fault::Unheard
+            | Fault::Overwrites
+            | Fault::Races
+            | Fault::Truncated
+            | Fault::Garbled
+            | Fault::Stale => Ok(fault),
+        }
+    }
+}
+
+#[async_trait]
+impl ObjectStore for Weather {
+    async fn put_opts(&self, path: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
+        let fault = self.fault(path).await?;
+        if fault == Fault::Overwrites || (fault == Fault::Races && self.objects.head(path).await.is_err()) {
+            tokio::task::yield_now().await;
+            options.mode = PutMode::Overwrite;
+        }
+        let put = self.objects.put_opts(path, payload, options).await;
+        if fault == Fault::Unheard { Err(Error::Generic { store: "weather", source: "timed out".into() }) } else { put }
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.reads_count.fetch_add(1, Ordering::Relaxed);
+        let fault = self.fault(path).await?;
+        let got = self.objects.get_opts(path, options).await?;
+        if !matches!(fault, Fault::Truncated | Fault::Garbled) {
+            return Ok(got);
+        }
+        let bytes = got.bytes().await?;
+        let spoilt = match fault == Fault::Truncated {
+            true => bytes[..bytes.len() / 2].to_vec(),
+            false => bytes.iter().map(|byte| !byte).collect(),
+        };
+        let elsewhere = InMemory::new();
+        elsewhere.put(path, spoilt.into()).await?;
+        elsewhere.get(path).await
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        match self.fault(&Path::default()).await? == Fault::Stale {
+            true => InMemory::new().list_with_delimiter(prefix).await,
+            false => self.objects.list_with_delimiter(prefix).await,
+        }
+    }
+
+    async fn put_multipart_opts(&self, path: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        self.objects.put_multipart_opts(path, options).await
+    }
+
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        self.objects.delete_stream(paths)
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.objects.list(prefix)
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.objects.copy_opts(from, to, options).await
+    }
+}
+
+impl fmt::Display for Weather {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("weather")
+    }
+}
