@@ -348,6 +348,8 @@ pub struct ShardStats {
     pub tier_reads_total: u64,
     /// Bytes of segments that are written, and not in the tier as a whole.
     pub tier_waiting_bytes: u64,
+    /// Bytes of segments that the log has let go of, and of which something may be needed still.
+    pub tier_only_bytes: u64,
     /// Age of the oldest records that the tier may lack: so much is lost with all disks. The driver works it out when it is asked.
     pub tier_lag_seconds: u64,
     /// Since when it lacks them, on the clock of [`Now::mono_us`].
@@ -664,6 +666,7 @@ impl Shard {
             log_bytes_used: log_bytes_max.saturating_sub(usage.room_bytes.saturating_sub(moving_bytes)),
             log_full: u64::from(self.is_full()),
             tier_waiting_bytes: self.tier_waiting_bytes(),
+            tier_only_bytes: self.space.elsewhere().len() as u64 * self.geometry.segment_bytes,
             tier_lacks_since_us: self.tier.lacks_since_us(),
             has_tier: self.config.has_tier,
             steps_total: self.work.steps_total(),

@@ -415,7 +415,7 @@ impl Page {
 type ShardRow = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
 
 /// What a shard shows: name, type, help.
-const SHARD_ROWS: [ShardRow; 55] = [
+const SHARD_ROWS: [ShardRow; 56] = [
     ("streams", "gauge", "Streams that exist.", |s| s.streams_count),
     ("readers", "gauge", "Readers that wait at the tail of a stream for records.", |s| s.readers_count),
     ("appends_total", "counter", "Batches acknowledged.", |s| s.appends_total),
@@ -493,6 +493,12 @@ const SHARD_ROWS: [ShardRow; 55] = [
     ("tier_waiting_bytes", "gauge", "Bytes of the log that are to be stored in the tier, and are not yet.", |s| {
         s.tier_waiting_bytes
     }),
+    (
+        "tier_only_bytes",
+        "gauge",
+        "Bytes of segments whose records only the tier has. At 0 it may be switched off.",
+        |s| s.tier_only_bytes,
+    ),
     ("tier_lag_seconds", "gauge", "Age of the oldest records that the tier may lack: what a restore loses.", |s| {
         s.tier_lag_seconds
     }),

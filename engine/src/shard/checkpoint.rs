@@ -71,6 +71,8 @@ pub(crate) struct Checkpoint {
     pub(crate) is_short_of_means: bool,
     /// A shard that drains owes one until this time, so that the next start has little to replay.
     owed_until_us: Option<u64>,
+    /// The last one may say that records are in the tier only: then nobody starts without that.
+    may_need_tier: bool,
     pub(crate) damage: Damage,
 }
 
@@ -96,6 +98,7 @@ impl Checkpoint {
             retry_at_us: 0,
             is_short_of_means: false,
             owed_until_us: None,
+            may_need_tier: true,
             damage,
         }
     }
@@ -168,7 +171,9 @@ impl Shard {
         if now.mono_us >= until_us {
             self.checkpoint.owed_until_us = None;
         } else if self.checkpoint.stage == Stage::Idle && self.is_quiet() {
-            if self.writer.end().0.saturating_sub(self.checkpoint.in_force.0) < FAREWELL_BYTES {
+            let frees_of_tier =
+                self.config.has_tier && self.checkpoint.may_need_tier && self.space.elsewhere().is_empty();
+            if self.writer.end().0.saturating_sub(self.checkpoint.in_force.0) < FAREWELL_BYTES && !frees_of_tier {
                 self.checkpoint.owed_until_us = None;
             } else {
                 self.begin_checkpoint(effects);
@@ -233,6 +238,7 @@ impl Shard {
     pub(crate) fn checkpoint_failed(&mut self, now: Now, is_shortage: bool) {
         // A shard that drains does without.
         self.checkpoint.owed_until_us = None;
+        self.checkpoint.may_need_tier = true;
         self.checkpoint.stage = Stage::Idle;
         self.checkpoint.last_begun.0 = self.checkpoint.last_begun.1;
         if self.checkpoint.damage == Damage::LeftBehind {
@@ -253,7 +259,8 @@ impl Shard {
             file.push(PieceKind::Group, self.group_row(group).encode());
             put_tiered(&mut file, group);
         }
-        if self.config.has_tier || !self.space.elsewhere().is_empty() {
+        self.checkpoint.may_need_tier = !self.space.elsewhere().is_empty();
+        if self.config.has_tier || self.checkpoint.may_need_tier {
             let ends = self.state.ends.iter().map(|(segment, ends)| (*segment, ends.into())).collect();
             let (through, elsewhere) = (self.tier.through().0, self.space.elsewhere().clone());
             file.push(PieceKind::TieredSegments, TieredSegments { through, elsewhere, ends }.encode());

@@ -4,7 +4,7 @@ use model::config::{BasinConfig, MeteredClass, Patch, StreamReconfiguration};
 use model::{Failure, GroupId, Position, StreamConfig, Unavailable};
 use tiering::Chunk;
 
-use crate::event::{Op, Read, ReadLimits, ReadStart, Reply, StorageOf};
+use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, StorageOf};
 use crate::read::whole::frames_between;
 use crate::shard::rig::{Disk, Rig, append_op, basin, batch, command, config, find_body, records_of, target};
 use crate::shard::{RestoredStream, ShardConfig, TieredGroup, noted_basins, restore};
@@ -121,6 +121,53 @@ fn a_log_takes_more_than_it_holds_and_gives_it_back() {
     }
     let refusal = Rig::recover(rig.disk).err().expect("records are in the tier only");
     assert!(refusal.text.contains("--tier"), "{refusal}");
+}
+
+#[test]
+fn a_log_starts_without_its_tier_once_nothing_there_is_needed() {
+    let mut rig = rig();
+    fill(&mut rig, 100);
+    for stream in ["bulk", SMALL] {
+        let trim = append_op(stream, command("trim", &100_u64.to_be_bytes()));
+        assert!(matches!(rig.ask(Op::Append(trim)), Reply::Appended(_)));
+    }
+    assert!(rig.shard.stats().tier_only_bytes > 0);
+    rig.pass(130_000);
+    assert_eq!(rig.shard.stats().tier_only_bytes, 0);
+    rig.step(Event::Drain);
+    rig.settle();
+    assert_eq!(Rig::recover(rig.disk).expect("it needs no tier").0.read_all(SMALL, 100).len(), 1);
+}
+
+#[test]
+fn streams_that_lie_among_each_other_cost_one_pass_over_the_log_for_each_group() {
+    let mut rig = rig();
+    for n in 0..2000_u64 {
+        assert!(matches!(rig.append(&format!("s{}", n % 20), &[&(n / 20).to_le_bytes()]), Reply::Appended(_)));
+    }
+    rig.pass(6000);
+    let stats = rig.shard.stats();
+    assert!(stats.tier_waiting_bytes == 0 && rig.cut_bytes < 3 * stats.extent_bytes_total, "{}", rig.cut_bytes);
+    let mut rig = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("intact").0;
+    assert_eq!(numbers(&mut rig, "s7", 0), (0..100).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
+    let mut rig = rig();
+    rig.packing.chunk_bytes = 2 << 20;
+    let group = target("bulk").group;
+    let names = (0..).map(|n| format!("s{n}")).filter(|name| target(name).group == group).take(5).collect::<Vec<_>>();
+    for (name, count) in names.iter().zip([1, 1, 12, 1, 1]) {
+        (0..count).for_each(|_| assert!(matches!(rig.append(name, &[&vec![7; 300_000]]), Reply::Appended(_))));
+    }
+    rig.pass(6000);
+    let streams_of = |(chunk, _): &(Chunk, _)| {
+        let (slices, _) = rig.disk.tier.streams_of((group, chunk), None, 10).expect("it is whole");
+        slices.iter().map(|slice| slice.end_seq_num - slice.first_seq_num).collect::<Vec<_>>()
+    };
+    let chunks: Vec<_> = rig.disk.tier.chunks_of(group).expect("they are whole").iter().map(streams_of).collect();
+    assert_eq!(chunks, [vec![1, 1], vec![7], vec![5], vec![1, 1]]);
 }
 
 #[test]
