@@ -1,13 +1,16 @@
-"""Object storage on this machine, one provider each: S3 as moto plays it, Azure's own emulator, and Google's XML API by hand."""
+"""Object storage on this machine, one provider each: S3 as moto plays it, Azure's own emulator, and Google's XML API by hand; and a storm before one."""
 
 import base64
+import collections
 import email.utils
 import hashlib
 import hmac
+import http.client
 import http.server
 import json
 import os
 import pathlib
+import random
 import subprocess
 import sys
 import threading
@@ -54,7 +57,9 @@ class Played:
 
 
 class S3(Played):
-    def __init__(self, port):
+    SCHEME = "s3"
+
+    def __init__(self, port, _=None):
         self.port = port
         self.environment = {
             "AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "us-east-1", "AWS_ALLOW_HTTP": "true",
@@ -89,6 +94,79 @@ class PrivateS3(S3):
             return self.client.create_bucket(Bucket=BUCKET)
         except botocore.exceptions.ConnectionError:
             return False
+
+
+class Storm:
+    """Stands before S3, and makes of some requests what a provider makes of them on a bad day."""
+
+    def __init__(self, port, s3):
+        self.environment = s3.environment | {"AWS_ENDPOINT": f"http://127.0.0.1:{port}"}
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), StormHandler)
+        self.server.storm, self.server.handle_error = self, lambda *_: None
+        self.behind, self.rng = s3.port, random.Random(1)
+        # What all requests get instead, for as long as it is set.
+        self.always = None
+        self.seen, self.garbled = collections.Counter(), set()
+
+    def fault(self, method, path, size):
+        """Each comes early, and then one in eight requests about chunks has any."""
+        faults = {"PUT": ["500", "503", "409", "unheard"], "GET": ["500", "503", "slow", "truncated"]}.get(method, ["503"])
+        # A second answer that is damaged is believed: of each chunk only one page is.
+        if method == "GET" and size > 300_000 and path not in self.garbled:
+            faults.append("garbled")
+        new = [fault for fault in faults if not self.seen[method, fault]]
+        has_fault = "chunk" in path and self.rng.random() < (1 / 2 if new else 1 / 8)
+        fault = self.always or (self.rng.choice(new or faults) if has_fault else None)
+        self.seen[method, fault] += 1
+        self.garbled.update([path] if fault == "garbled" else [])
+        return fault
+
+    def __enter__(self):
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self.server.shutdown()
+        self.server.server_close()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def log_message(self, *_):
+        pass
+
+    def answer(self, status, body=b"", headers=None):
+        self.send_response(status)
+        for name, value in {"content-length": len(body), **(headers or {})}.items():
+            self.send_header(name, str(value))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+class StormHandler(Handler):
+    CODES = {"403": "ExpiredToken", "404": "NoSuchBucket", "409": "ConditionalRequestConflict", "500": "InternalError", "503": "SlowDown"}
+
+    def pass_on(self):
+        storm, body = self.server.storm, self.rfile.read(int(self.headers["content-length"] or 0))
+        first, _, last = (self.headers["range"] or "bytes=0-0").removeprefix("bytes=").partition("-")
+        fault = storm.fault(self.command, self.path, int(last) - int(first))
+        if fault in self.CODES:
+            return self.answer(int(fault), f"<Error><Code>{self.CODES[fault]}</Code></Error>".encode())
+        time.sleep(1 if fault == "slow" else 0)
+        behind = http.client.HTTPConnection("127.0.0.1", storm.behind)
+        behind.request(self.command, self.path, body, dict(self.headers))
+        answer = behind.getresponse()
+        body, headers = answer.read(), {name.lower(): value for name, value in answer.getheaders()}
+        behind.close()
+        self.close_connection = fault in ("unheard", "truncated")
+        if fault == "garbled":
+            body = body[:1000] + bytes(1000) + body[2000:]
+        if fault != "unheard":
+            kept = {name: headers[name] for name in ("content-length", "content-range", "etag", "last-modified") if name in headers}
+            self.answer(answer.status, body[: len(body) // 2] if fault == "truncated" else body, kept)
+
+    do_GET = do_PUT = do_POST = do_DELETE = pass_on
 
 
 class Azure(Played):
@@ -129,7 +207,7 @@ class Google:
         }))
         self.environment = {"GOOGLE_SERVICE_ACCOUNT": str(account), "GOOGLE_ALLOW_HTTP": "true"}
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), GoogleHandler)
-        self.server.objects, self.server.lock = {}, threading.Lock()
+        self.server.objects, self.server.lock, self.server.is_honest = {}, threading.Lock(), True
 
     def start(self):
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
@@ -139,19 +217,7 @@ class Google:
         self.server.server_close()
 
 
-class GoogleHandler(http.server.BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-
-    def log_message(self, *_):
-        pass
-
-    def answer(self, status, body=b"", headers=None):
-        self.send_response(status)
-        for name, value in {"content-length": len(body), **(headers or {})}.items():
-            self.send_header(name, str(value))
-        self.end_headers()
-        self.wfile.write(body)
-
+class GoogleHandler(Handler):
     def name(self):
         bucket, _, name = urllib.parse.urlsplit(self.path).path.lstrip("/").partition("/")
         assert urllib.parse.unquote(bucket) == BUCKET, self.path
@@ -161,7 +227,7 @@ class GoogleHandler(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["content-length"]))
         with self.server.lock:
             exists = self.name() in self.server.objects
-            if exists and self.headers["x-goog-if-generation-match"] == "0":
+            if exists and self.headers["x-goog-if-generation-match"] == "0" and self.server.is_honest:
                 return self.answer(412)
             self.server.objects[self.name()] = (body, time.time())
         return self.answer(200, headers=about(body))

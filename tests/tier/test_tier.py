@@ -1,6 +1,7 @@
 """Real servers with a tier: a directory, and S3 as moto plays it. More is written than the logs hold, disks are lost, buckets are away."""
 
 import base64
+import concurrent.futures
 import http.client
 import os
 import random
@@ -14,7 +15,7 @@ import pytest
 
 import millrace_process
 import raw_http
-from buckets import BUCKET, S3, Azure, Google, PrivateS3, wait_for
+from buckets import BUCKET, S3, Azure, Google, PrivateS3, Storm, wait_for
 from millrace_cluster import Cluster
 from millrace_process import Millrace
 
@@ -137,6 +138,31 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
         check(stream, tail - 5, tail + 20)
 
 
+def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
+    """As docs/tier.md says."""
+    first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
+    with_tier = lambda place: Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{place}", "--tier-flush-secs", "1"])
+    with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
+        stream = stream_of(server)
+        append(stream, range(40))
+    with with_tier(first) as server:
+        append(again(stream, server), range(40, count))
+        assert server.terminate() == 0
+    shutil.copytree(first, second)
+    shutil.rmtree(first)
+    with with_tier(second) as server:
+        stream, kept = again(stream, server), stream_of(server)
+        check(stream, 0, count)
+        append(kept, range(3))
+        assert stream.trim(count).status == 200
+        wait_for("the log to need it no more", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
+        assert server.terminate() == 0
+    shutil.rmtree(second)
+    with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
+        append(again(kept, server), range(3, 40))
+        check(again(kept, server), 0, 40)
+
+
 def test_objects_of_deleted_streams_go(tmp_path):
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]) as server:
         dead, live = stream_of(server), stream_of(server)
@@ -189,6 +215,70 @@ def test_s3_that_comes_late_gets_all(tmp_path):
         if server.process is not None:
             server.kill()
         s3.stop()
+
+
+def test_a_storm_costs_no_record_and_no_number(tmp_path):
+    s3, count = S3(millrace_process.free_port()), 2 * LOG_MIB
+    arguments = [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"]
+    server = Millrace(tmp_path / "data", DRIVER, arguments)
+    health = lambda: raw_http.request(server.target, "GET", "/health").body.decode()
+    s3.start()
+    try:
+        with Storm(millrace_process.free_port(), s3) as storm:
+            server.environment = storm.environment
+            with server:
+                stream = stream_of(server)
+                # Credentials that have expired, a bucket that is gone, a provider that hangs up: the server is killed in each, and lives through the rest.
+                for fault, start in (("403", 0), ("404", 20), ("unheard", 40)):
+                    storm.always = fault
+                    append(stream, range(start, start + 20))
+                    wait_for(f"it tells of {fault}", 60, lambda: "the tier takes nothing" in health())
+                    server.kill()
+                    stream, storm.always = again(stream, server.start()), None
+                append(stream, range(60, count), seconds_max=120)
+                server.kill()
+                check(again(stream, server.start()), 0, count)
+                assert server.metric("millrace_shard_tier_reads_total") > 0
+            met = {fault for _, fault in storm.seen}
+            assert met >= {"409", "500", "503", "slow", "truncated", "garbled"}, storm.seen
+        verified = subprocess.run([millrace_process.binary(), "tier", "verify", f"s3://{BUCKET}/p"], env=os.environ | s3.environment, capture_output=True, check=False)
+        assert verified.returncode == 0, verified
+    finally:
+        s3.stop()
+
+
+@pytest.mark.parametrize("provider", [S3, Azure, Google])
+def test_of_many_who_come_at_once_one_gets_the_place(tmp_path, provider):
+    """Each start also races four creates of one name, and is refused when two of them win."""
+    place = provider(millrace_process.free_port(), tmp_path)
+    servers = [Millrace(tmp_path / f"data-{n}", DRIVER, [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/p"]) for n in range(6)]
+
+    def start(server):
+        server.environment = place.environment
+        try:
+            return server.start() and "it runs"
+        except RuntimeError as refused:
+            return "it is another's" if "belongs to another server" in str(refused) else str(refused)
+
+    place.start()
+    try:
+        with concurrent.futures.ThreadPoolExecutor(len(servers)) as all_at_once:
+            assert sorted(all_at_once.map(start, servers)) == 5 * ["it is another's"] + ["it runs"]
+    finally:
+        [server.kill() for server in servers if server.process], place.stop()
+
+
+def test_a_bucket_that_overwrites_is_refused(tmp_path):
+    place = Google(millrace_process.free_port(), tmp_path)
+    place.server.is_honest = False
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"gs://{BUCKET}/p"])
+    server.environment = place.environment
+    place.start()
+    try:
+        with pytest.raises(RuntimeError, match="though there is one of that name"), server:
+            pass
+    finally:
+        place.stop()
 
 
 def test_one_bucket_is_not_two_zones(tmp_path):
@@ -422,6 +512,9 @@ def test_a_tier_is_looked_into(tmp_path):
     path.write_bytes(damaged)
     verified = tool("verify", bucket)
     assert verified.returncode != 0 and path.name in verified.stderr, verified
+    doubted = restore(bucket, tmp_path / "doubted", "--force")
+    assert doubted.returncode != 0 and path.name in doubted.stderr and "can be started all the same" in doubted.stderr, doubted
+    assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
     path.unlink()
     made = restore(bucket, tmp_path / "restored", "--force", "--streams")
     assert made.returncode == 0 and f"{path.name} is missing" in made.stderr, made
