@@ -67,8 +67,7 @@ class S3(Played):
         }
 
     def start(self, *arguments):
-        program = pathlib.Path(sys.executable).with_name("moto_server")
-        self.run([program, "-H", "127.0.0.1", "-p", str(self.port), *arguments])
+        self.run([sys.executable, pathlib.Path(__file__).with_name("honest_moto.py"), "-H", "127.0.0.1", "-p", str(self.port), *arguments])
 
     def ask_for_bucket(self):
         us_east = {"authorization": "AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/s3/aws4_request, SignedHeaders=host, Signature=0"}

@@ -141,16 +141,17 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
 def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
     """As docs/tier.md says."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
-    with_tier = lambda place: Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{place}", "--tier-flush-secs", "1"])
+    with_tier = lambda place, log: Millrace(tmp_path / "data", DRIVER, [*log, "--tier", f"file:{place}", "--tier-flush-secs", "1"])
+    roomy = [*SMALL[:-1], "1GiB"]
     with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
         stream = stream_of(server)
         append(stream, range(40))
-    with with_tier(first) as server:
+    with with_tier(first, SMALL) as server:
         append(again(stream, server), range(40, count))
         assert server.terminate() == 0
     shutil.copytree(first, second)
     shutil.rmtree(first)
-    with with_tier(second) as server:
+    with with_tier(second, roomy) as server:
         stream, kept = again(stream, server), stream_of(server)
         check(stream, 0, count)
         append(kept, range(3))
@@ -158,7 +159,7 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
         wait_for("the log to need it no more", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
         assert server.terminate() == 0
     shutil.rmtree(second)
-    with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
+    with Millrace(tmp_path / "data", DRIVER, roomy) as server:
         append(again(kept, server), range(3, 40))
         check(again(kept, server), 0, 40)
 

@@ -127,16 +127,22 @@ fn a_log_takes_more_than_it_holds_and_gives_it_back() {
 fn a_log_starts_without_its_tier_once_nothing_there_is_needed() {
     let mut rig = rig();
     fill(&mut rig, 100);
+    // A log that is short lets go of the trims as well.
+    let roomy = ShardConfig { segments_max: 32, ..tiered() };
+    rig = Rig::recover_with(roomy.clone(), rig.disk).expect("intact").0;
     for stream in ["bulk", SMALL] {
+        // Who has just read keeps it for some seconds.
+        assert_eq!(numbers(&mut rig, stream, 0).len(), 100);
         let trim = append_op(stream, command("trim", &100_u64.to_be_bytes()));
         assert!(matches!(rig.ask(Op::Append(trim)), Reply::Appended(_)));
     }
     assert!(rig.shard.stats().tier_only_bytes > 0);
-    rig.pass(130_000);
-    assert_eq!(rig.shard.stats().tier_only_bytes, 0);
+    rig.pass(15_000);
+    assert_eq!(rig.shard.stats().tier_only_bytes, 0, "{}", rig.shard.doing());
     rig.step(Event::Drain);
     rig.settle();
-    assert_eq!(Rig::recover(rig.disk).expect("it needs no tier").0.read_all(SMALL, 100).len(), 1);
+    let mut rig = Rig::recover_with(ShardConfig { has_tier: false, ..roomy }, rig.disk).expect("it needs none").0;
+    assert_eq!(rig.read_all(SMALL, 100).len(), 1);
 }
 
 #[test]
