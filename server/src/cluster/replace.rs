@@ -4,6 +4,7 @@
 //! the new one joins, and the others begin again, one after the other, to know it. Until it has all that they have, it has no say
 //! (`replication::Replica::is_mute`). Said again, it goes on where it was interrupted.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +31,7 @@ pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), s
         catch_up(others.iter().copied(), &me, &now).await?;
     }
     for node in &others {
-        let about = hear_from(node).await.map_err(all_take_part)?;
+        let about = hear_soon(node).await.map_err(all_take_part)?;
         have_one_tier([&about, &successor])?;
         if about.mute_count > 0 && next.has_vote(node) && successor.cluster.is_none() {
             return Err(format!(
@@ -126,15 +127,7 @@ pub(super) async fn catch_up<'a>(
 ) -> Result<(), String> {
     let mut behind = Vec::new();
     for node in nodes {
-        let begun = Instant::now();
-        // It may be about to begin.
-        let about = loop {
-            match hear_from(node).await {
-                Err(why) if begun.elapsed() > SILENCE_MAX => return Err(all_take_part(why)),
-                Err(_) => tokio::time::sleep(LOOK).await,
-                Ok(about) => break about,
-            }
-        };
+        let about = hear_soon(node).await.map_err(all_take_part)?;
         let before = about.cluster.as_ref();
         // The node that was alone gives the others their votes itself, and has to lead when they get them.
         if before.and_then(Membership::grown).as_ref() == Some(now) {
@@ -149,6 +142,17 @@ pub(super) async fn catch_up<'a>(
         begin_again(node, me, now).await?;
     }
     Ok(())
+}
+
+/// What a node says of itself. It may be beginning again, as a call that was interrupted has asked it to.
+async fn hear_soon(node: &Member) -> Result<About, Unheard> {
+    let begun = Instant::now();
+    loop {
+        match hear_from(node).await {
+            Err(_) if begun.elapsed() <= SILENCE_MAX => tokio::time::sleep(LOOK).await,
+            heard => return heard,
+        }
+    }
 }
 
 /// The node of a data directory, and what it has recorded of its cluster: its key is what the others believe.
@@ -172,13 +176,31 @@ fn is_named(node: &Member, name: &str) -> bool {
 }
 
 /// Asks a node for something as one of its own.
-pub(super) async fn ask(Member { address, key, .. }: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
-    let asked = async {
-        let mut stream = channel::open_to(address, *key, Some(me)).await?;
-        say(&mut stream, hello).await?;
-        hear(&mut stream).await
-    };
-    match asked.await {
+pub(super) async fn ask(node: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
+    done(&node.address, answer(node, me, hello).await)
+}
+
+/// The same for what may be asked twice, of a node that may be beginning again.
+async fn ask_soon(node: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
+    let begun = Instant::now();
+    loop {
+        match answer(node, me, hello).await {
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied && begun.elapsed() <= SILENCE_MAX => {
+                tokio::time::sleep(LOOK).await;
+            }
+            answered => return done(&node.address, answered),
+        }
+    }
+}
+
+async fn answer(Member { address, key, .. }: &Member, me: &Identity, hello: &Hello) -> io::Result<Welcome> {
+    let mut stream = channel::open_to(address, *key, Some(me)).await?;
+    say(&mut stream, hello).await?;
+    hear(&mut stream).await
+}
+
+fn done(address: &str, answered: io::Result<Welcome>) -> Result<(), String> {
+    match answered {
         Ok(Welcome::Done) => Ok(()),
         Ok(Welcome::Refused { why }) => Err(format!("the node at {address} refuses it: {why}")),
         Ok(Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } | Welcome::Forgotten { .. }) => {
@@ -195,7 +217,7 @@ pub(super) async fn record<'a>(
     next: &Membership,
 ) -> Result<(), String> {
     for node in nodes {
-        ask(node, me, &Hello::Change { membership: next.clone() }).await?;
+        ask_soon(node, me, &Hello::Change { membership: next.clone() }).await?;
     }
     Ok(())
 }
@@ -204,8 +226,8 @@ pub(super) async fn record<'a>(
 pub(super) async fn begin_again(node: &Member, me: &Identity, next: &Membership) -> Result<(), String> {
     let is_so = |about: &About| about.cluster.as_ref() == Some(next);
     let knows_all = |about: &About| about.leaders.len() == about.groups_count as usize + 1;
-    if !hear_from(node).await.is_ok_and(|about| is_so(&about)) {
-        ask(node, me, &Hello::BeginAgain).await?;
+    if !is_so(&hear_soon(node).await?) {
+        ask_soon(node, me, &Hello::BeginAgain).await?;
     }
     let begun = Instant::now();
     while !hear_from(node).await.is_ok_and(|about| is_so(&about) && knows_all(&about)) {
