@@ -302,6 +302,12 @@ impl Bucket {
         Ok(names)
     }
 
+    /// The objects of a folder by their names in it, with their sizes.
+    pub(crate) async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, Failure> {
+        let objects = self.folder(folder).await?.objects;
+        Ok(objects.iter().filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
+    }
+
     async fn folder(&self, name: &str) -> Result<ListResult, Failure> {
         count(&REQUESTS.writes);
         self.store.list_with_delimiter(Some(&self.path(name))).await.map_err(|error| failure(name, &error))

@@ -15,6 +15,8 @@ pub mod disk_cache;
 mod find;
 #[cfg(feature = "bucket")]
 mod hedge;
+#[cfg(feature = "bucket")]
+pub mod journal;
 mod memory;
 mod merge;
 mod pages;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -52,6 +53,8 @@ pub(crate) struct Weather {
     /// Of the next requests, and of all behind them.
     faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
     reads_count: AtomicUsize,
+    /// Where requests take their time and fail by chance: what decides that.
+    storm: Mutex<Option<u64>>,
 }
 
 impl Weather {
@@ -68,15 +71,33 @@ impl Weather {
         self.faults.lock().unwrap().1 = Some(fault);
     }
 
+    pub(crate) fn storm(&self, seed: Option<u64>) {
+        *self.storm.lock().unwrap() = seed;
+    }
+
+    /// Lets a request of a storm take its time, which is long now and then, and says what becomes of it.
+    async fn gust(&self) -> Option<Fault> {
+        let roll = {
+            let mut storm = self.storm.lock().unwrap();
+            let state = storm.as_mut()?;
+            *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            *state >> 32
+        };
+        let ms = if roll.is_multiple_of(61) { roll % 4000 } else { roll % 20 };
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+        [Fault::Refused, Fault::Unheard, Fault::Conflict].get(usize::try_from(roll >> 16).unwrap() % 40).copied()
+    }
+
     pub(crate) fn reads_count(&self) -> usize {
         self.reads_count.load(Ordering::Relaxed)
     }
 
     /// The fault of this request, unless it is not carried out at all.
     async fn fault(&self, path: &Path) -> Result<Fault> {
+        let gust = self.gust().await;
         let fault = {
             let (next, always) = &mut *self.faults.lock().unwrap();
-            next.pop_front().or(*always).unwrap_or(Fault::None)
+            next.pop_front().or(*always).or(gust).unwrap_or(Fault::None)
         };
         let (path, source) = (path.to_string(), format!("{fault:?}").into());
         match fault {
