@@ -233,6 +233,7 @@ impl From<Failure> for ApiError {
             Failure::Rejected(rejected) => rejected.into(),
             Failure::Unavailable(unavailable) => unavailable.into(),
             Failure::Corrupt(_) => Self::new(Code::Storage, message),
+            Failure::Elsewhere(_) => Self::new(Code::HotServer, message),
         }
     }
 }

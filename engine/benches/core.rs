@@ -174,7 +174,14 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
         .map(|n| {
             let stream = StreamName::try_from(format!("stream-{}", n % streams).as_str()).expect("valid");
             let group = routes.group(Slot::of(&basin, &stream));
-            Target { group, basin_id: BasinId(1), basin: basin.clone(), stream, incarnation: None }
+            Target {
+                group,
+                basin_id: BasinId(1),
+                basin: basin.clone(),
+                stream,
+                incarnation: None,
+                ticket: model::claim::Ticket::default(),
+            }
         })
         .collect();
     let mut desk = Desk::new();

@@ -11,8 +11,8 @@ pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
 pub use self::reply::{AppendTimes, Appended, Provision, ReadBatch, ReadReply, Reply};
 pub use self::request::{
-    Append, Follow, LastAdministrator, LeadOrder, LeaseRequest, Op, Origin, Read, ReadLimits, ReadStart, ReplyTo,
-    Request, SessionId, StorageOf, StreamSpec, Target,
+    Append, ClassAsk, Follow, LastAdministrator, LeadOrder, LeaseRequest, Op, Origin, Read, ReadLimits, ReadStart,
+    ReplyTo, Request, SessionId, StorageOf, StreamSpec, Target,
 };
 pub use self::seam::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, ReadFailure};
 pub use crate::format::peer::PeerMessage;

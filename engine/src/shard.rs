@@ -5,7 +5,7 @@
 //! stage.rs    stage -> seal -> Write    durable.rs  DiskDone -> commit -> apply -> reply, wake
 //! lease.rs    who may append            work.rs     what a step costs
 //! timer.rs    expiry, idle extents      checkpoint.rs, recover.rs, replay.rs  state.rs   what operations change
-//! group.rs    what one group has under way
+//! group.rs    what one group has under way                                    class.rs   claims and tickets
 //! ```
 
 mod answer;
@@ -15,6 +15,7 @@ mod barrier;
 mod behind;
 mod borrow;
 mod checkpoint;
+mod class;
 mod cleaner;
 mod control;
 mod copy;
@@ -49,6 +50,9 @@ mod work;
 #[cfg(test)]
 #[allow(clippy::wildcard_enum_match_arm)]
 mod cipher_tests;
+#[cfg(test)]
+#[allow(clippy::wildcard_enum_match_arm)]
+mod class_tests;
 #[cfg(test)]
 #[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
 mod damage_tests;
@@ -106,6 +110,7 @@ use crate::read::trimmed::Trimmed;
 use crate::read::waiters::{Waiter, Waiters};
 use crate::shard::append::Refusal;
 use crate::shard::checkpoint::Checkpoint;
+use crate::shard::class::Tickets;
 use crate::shard::cleaner::Cleaner;
 pub(crate) use crate::shard::fate::FATES_BYTES;
 use crate::shard::follow::Peers;
@@ -396,6 +401,7 @@ pub struct Shard {
     index_bytes: usize,
     tables: Tables,
     tier: Tier,
+    tickets: Tickets,
     cleaner: Cleaner,
     checkpoint: Checkpoint,
     peers: Peers,
@@ -565,6 +571,7 @@ impl Shard {
             Op::AwaitApplied { group, index } => self.await_applied(now, to, (group, index), effects),
             Op::Lead(order) => self.take_order(now, to, order, effects),
             Op::Recall { origin, asked_us } => self.recall(now, to, (origin, asked_us), effects),
+            Op::OfClass { ask, .. } => self.ask_class(to, ask, effects),
         }
     }
 
@@ -727,6 +734,7 @@ const fn log_bytes_max(op: &Op) -> usize {
         | Op::Lead(_)
         | Op::Recall { .. }
         | Op::MeterStorage(_)
+        | Op::OfClass { .. }
         | Op::ListStreams { .. } => 0,
     }
 }

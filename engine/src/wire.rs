@@ -10,6 +10,7 @@ mod terse;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::claim::{Claim, Elsewhere, Ticket};
 use model::config::{
     BasinConfig, BasinReconfiguration, Cipher, MeteredClass, Patch, ResolvedStreamConfig, StreamReconfiguration,
 };
@@ -24,9 +25,9 @@ use replication::ReplicaId;
 
 pub use self::terse::Terse;
 use crate::event::{
-    Append, AppendTimes, Appended, Follow, GroupMessage, LastAdministrator, LeadOrder, LeaseRequest, Mail, Op, Origin,
-    PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, SessionId, StorageOf, StreamSpec,
-    Target,
+    Append, AppendTimes, Appended, ClassAsk, Follow, GroupMessage, LastAdministrator, LeadOrder, LeaseRequest, Mail,
+    Op, Origin, PeerMessage, Provision, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Reply, SessionId, StorageOf,
+    StreamSpec, Target,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::stream::op::{get_basin, get_cipher, get_stream_config, put_basin, put_cipher, put_stream_config};
@@ -213,11 +214,12 @@ choices!(Op {
     23 AwaitApplied { group, index };
     24 Lead(order);
     25 Recall { origin, asked_us };
+    26 OfClass { group, ask };
 });
+choices!(ClassAsk { 1 Ticket; 2 Streams { basin_id, names }; 3 Storage(of); });
 choices!(LeadOrder { 1 Rest(is_resting); 2 Move(group, to); });
 fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
 fields!(Origin { node, number, group, term });
-fields!(Target { group, basin_id, basin, stream, incarnation });
 fields!(StreamSpec { config, cipher });
 fields!(SessionId { front, number });
 fields!(Read { target, create, start, clamp, may_follow, goes_on, limits });
@@ -250,15 +252,17 @@ choices!(Reply {
     14 Done;
     15 Applied(index);
     16 Failed(failure);
+    17 Ticket(ticket);
 });
 fields!(Appended { start, end, tail, stream, class, times });
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
-fields!(StreamInfo { name, created_at_ms, deleted_at_ms, cipher });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });
 choices!(Provision { 1 Created; 2 Updated; 3 Noop; });
 choices!(MeteredClass { 1 Native; 2 Express; 3 Standard; });
-choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); });
+choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Elsewhere(elsewhere); });
+choices!(Elsewhere { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });
+fields!(Claim { group, row, ticket });
 choices!(Rejected {
     1 BasinNotFound(basin);
     2 StreamNotFound(basin, stream);
@@ -305,8 +309,42 @@ fields!(StreamReconfiguration {
 });
 choices!(RetentionPolicy { 1 AgeSecs(secs); 2 Infinite; });
 choices!(TimestampingMode { 1 ClientPrefer; 2 ClientRequire; 3 Arrival; });
-numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64));
+numbers!(GroupId(u32), BasinId(u64), StreamId(u64), ReplicaId(u64), Ticket(u64));
 names!(BasinName, StreamName, FencingToken, TokenId, LeaseHolder);
+
+impl Wire for Target {
+    fn put(&self, out: &mut Out) {
+        let Self { group, basin_id, basin, stream, incarnation, ticket } = self;
+        group.put(out);
+        basin_id.put(out);
+        basin.put(out);
+        stream.put(out);
+        incarnation.put(out);
+        if group.is_of_class() {
+            ticket.put(out);
+        }
+    }
+
+    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+        let (group, (basin_id, (basin, (stream, incarnation)))): (GroupId, _) = Wire::get(from)?;
+        let ticket = if group.is_of_class() { Wire::get(from)? } else { Ticket::default() };
+        Ok(Self { group, basin_id, basin, stream, incarnation, ticket })
+    }
+}
+
+/// Claims are in listings only, and each node lists by itself.
+impl Wire for StreamInfo {
+    fn put(&self, out: &mut Out) {
+        let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;
+        name.put(out);
+        (*created_at_ms, (*deleted_at_ms, *cipher)).put(out);
+    }
+
+    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+        let (name, (created_at_ms, (deleted_at_ms, cipher))) = Wire::get(from)?;
+        Ok(Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: None })
+    }
+}
 
 impl<T: Wire> Wire for Patch<T> {
     fn put(&self, out: &mut Out) {

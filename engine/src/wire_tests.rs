@@ -8,7 +8,14 @@ use super::*;
 fn target() -> Target {
     let (basin, stream) = ("some-basin".try_into(), "a/stream".try_into());
     let (basin, stream) = (basin.expect("valid"), stream.expect("valid"));
-    Target { group: GroupId(3), basin_id: BasinId(9), basin, stream, incarnation: Some(StreamId(7 << 32)) }
+    Target {
+        group: GroupId(3),
+        basin_id: BasinId(9),
+        basin,
+        stream,
+        incarnation: Some(StreamId(7 << 32)),
+        ticket: Ticket::default(),
+    }
 }
 
 fn token() -> Arc<AccessToken> {
@@ -114,13 +121,21 @@ fn ops() -> Vec<Op> {
         Op::Lead(LeadOrder::Rest(true)),
         Op::Lead(LeadOrder::Move(GroupId(3), ReplicaId(4))),
         Op::Recall { origin, asked_us: 9 },
+        Op::GetStreamConfig { target: Target { group: GroupId::EXPRESS, ticket: Ticket(8), ..target() } },
+        Op::OfClass { group: GroupId::STANDARD, ask: ClassAsk::Ticket },
+        Op::OfClass { group: GroupId::STANDARD, ask: ClassAsk::Storage(StorageOf::Basin(BasinId(1))) },
+        Op::OfClass {
+            group: GroupId::EXPRESS,
+            ask: ClassAsk::Streams { basin_id: BasinId(1), names: vec![target().stream] },
+        },
     ]
 }
 
 fn replies() -> Vec<Reply> {
     let (basin, stream, id) = (target().basin, target().stream, token().id.clone());
     let at = |seq_num| Position { seq_num, timestamp: seq_num * 10 };
-    let info = StreamInfo { name: stream.clone(), created_at_ms: 1, deleted_at_ms: Some(2), cipher: None };
+    let info =
+        StreamInfo { name: stream.clone(), created_at_ms: 1, deleted_at_ms: Some(2), cipher: None, claimed_by: None };
     let basin_info = BasinInfo {
         id: BasinId(4),
         name: basin.clone(),
@@ -172,6 +187,12 @@ fn replies() -> Vec<Reply> {
         Reply::LeaseLost,
         Reply::Done,
         Reply::Applied(6),
+        Reply::Ticket(Ticket(8)),
+        Reply::Failed(
+            Elsewhere::Claimed(Claim { group: GroupId::EXPRESS, row: StreamId(2), ticket: Ticket(8) }).into(),
+        ),
+        Reply::Failed(Elsewhere::Unclaimed(GroupId::STANDARD).into()),
+        Reply::Failed(Elsewhere::Vacant.into()),
         Reply::Failed(Failure::Corrupt("what".to_owned())),
     ];
     failures.map(Reply::Failed).chain(more).collect()

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::claim::Elsewhere;
 use crate::limits::TOKENS_MAX;
 use crate::name::{BasinName, FencingToken, StreamName};
 use crate::position::Position;
@@ -16,6 +17,8 @@ pub enum Failure {
     Unavailable(Unavailable),
     /// What we stored is damaged. The text names what, for the log; clients see an unavailable storage.
     Corrupt(String),
+    /// Another group has to be asked, and nothing has happened. Clients see it only where that group is not to be had.
+    Elsewhere(Elsewhere),
 }
 
 /// A request that is wrong, or whose condition failed. Each has one code and status (s2-wire.md 1.9).
@@ -95,7 +98,7 @@ pub enum Unavailable {
     Conflict,
     /// Nobody leads what it is for, or another node does by now: 502 `hot_server`, not applied, retryable.
     NotLeading,
-    /// It is in the log, and the tier has not taken it in time: 503 `unavailable`, outcome unknown.
+    /// It waited for the tier, which has not taken it in time: 503 `unavailable`, outcome unknown.
     TierLate,
     /// Another node has it, and was not heard of again: 503 `unavailable`, outcome unknown.
     Unheard,
@@ -126,6 +129,12 @@ impl From<Rejected> for Failure {
     }
 }
 
+impl From<Elsewhere> for Failure {
+    fn from(elsewhere: Elsewhere) -> Self {
+        Self::Elsewhere(elsewhere)
+    }
+}
+
 impl From<Unavailable> for Failure {
     fn from(unavailable: Unavailable) -> Self {
         Self::Unavailable(unavailable)
@@ -138,6 +147,9 @@ impl fmt::Display for Failure {
             Self::Rejected(rejected) => rejected.fmt(f),
             Self::Unavailable(unavailable) => unavailable.fmt(f),
             Self::Corrupt(_) => f.write_str("stored data is damaged; the server's log names it"),
+            Self::Elsewhere(_) => f.write_str(
+                "the stream is of a storage class that this server has no buckets for: start it with the `tier` and `tier-express` that it had",
+            ),
         }
     }
 }
@@ -206,8 +218,7 @@ impl fmt::Display for Unavailable {
                 "no node leads this part of the data just now: try again. A new leader is elected within a second if most nodes are up"
             }
             Self::TierLate => {
-                "the tier has not taken the request's records in time: they are in the log, and are lost if all disks are before it has them; \
-                 the server's log says why it takes none"
+                "the tier has not taken the request's records in time: they may or may not be kept; the server's log says why it takes none"
             }
             Self::Unheard => {
                 "the node that has the data was not heard of again: the request may or may not have been applied"

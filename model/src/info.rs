@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::config::{BasinConfig, Cipher};
 use crate::name::{BasinName, StreamName};
-use crate::placement::BasinId;
+use crate::placement::{BasinId, GroupId};
 
 /// A basin as everyone may see it: committed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,4 +41,6 @@ pub struct StreamInfo {
     pub deleted_at_ms: Option<u64>,
     /// Fixed at creation.
     pub cipher: Option<Cipher>,
+    /// It is only the claim of a name: the group of this class knows whether there is such a stream.
+    pub claimed_by: Option<GroupId>,
 }

@@ -3,6 +3,7 @@
 //! Everything here is a plain value: no IO, no clock, no randomness. A value of one of these types is the
 //! proof that its rule was checked (`StreamName` is a valid stream name; `Batch` is an acceptable batch).
 
+pub mod claim;
 pub mod config;
 pub mod failure;
 mod fields;

@@ -69,6 +69,8 @@ pub struct Routes {
     data_groups: Arc<[GroupId]>,
     /// Groups of this node.
     shards: Arc<BTreeMap<GroupId, ShardId>>,
+    /// Groups of storage classes, in order, each on a shard of its own behind the others.
+    classes: Arc<[(GroupId, ShardId)]>,
 }
 
 impl Routes {
@@ -85,7 +87,29 @@ impl Routes {
         let mut shards: BTreeMap<_, _> = (0..groups_count).map(|group| (GroupId(1 + group), shard(group))).collect();
         shards.insert(GroupId::METADATA, ShardId(0));
         let data_groups = (1..=groups_count).map(GroupId).collect();
-        Self { groups: (0..SLOTS_COUNT).map(data_group).collect(), data_groups, shards: Arc::new(shards) }
+        let groups = (0..SLOTS_COUNT).map(data_group).collect();
+        Self { groups, data_groups, shards: Arc::new(shards), classes: [].into() }
+    }
+
+    /// The same with these groups of storage classes.
+    #[must_use]
+    pub fn with_classes(self, groups: &[GroupId]) -> Self {
+        let first = self.shards.values().max().map_or(0, |last| last.0 + 1);
+        let groups: BTreeSet<_> = groups.iter().copied().collect();
+        Self { classes: groups.into_iter().zip((first..).map(ShardId)).collect(), ..self }
+    }
+
+    /// Those that the shard of a storage class has by itself: its group has all slots.
+    #[must_use]
+    pub fn of_class(group: GroupId) -> Self {
+        let (groups, shards) = ((0..SLOTS_COUNT).map(|_| group).collect(), [(group, ShardId(0))].into());
+        Self { groups, data_groups: [group].into(), shards: Arc::new(shards), classes: [].into() }
+    }
+
+    /// The groups of storage classes with their shards, in order. They are among no other groups or shards.
+    #[must_use]
+    pub fn classes(&self) -> &[(GroupId, ShardId)] {
+        &self.classes
     }
 
     /// The data group that owns `slot`.
@@ -97,7 +121,8 @@ impl Routes {
     /// The shard of this node that `group` lives on; `None` when it is on other nodes only.
     #[must_use]
     pub fn shard(&self, group: GroupId) -> Option<ShardId> {
-        self.shards.get(&group).copied()
+        let of_class = || self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
+        self.shards.get(&group).copied().or_else(of_class)
     }
 
     /// The groups that `shard` carries, in order.

@@ -22,6 +22,7 @@ fn target(basin: &str, stream: &str) -> Target {
         basin: basin.try_into().expect("a name"),
         stream: stream.try_into().expect("a name"),
         incarnation: None,
+        ticket: model::claim::Ticket::default(),
     }
 }
 

@@ -126,7 +126,7 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
             settings.cors_origin.clone(),
         ),
         back: Back {
-            store: Store::new(port, links.clone()),
+            store: Store::new(port, links.clone(), &router),
             router,
             gate,
             location: settings.location.as_str().into(),
@@ -187,6 +187,13 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
         }
         let (store, router) = (front.back.store.clone(), front.back.router.clone());
         vital("storage meter", storage::record_hours(store, router, stored));
+        let front = Rc::clone(&front);
+        if !front.back.store.classes().is_empty() {
+            vital(
+                "sweep of claims",
+                async move { front.back.sweep_claims(|| !front.health.classes().is_empty()).await },
+            );
+        }
     }
     let (closed, port_closed) = tokio::sync::oneshot::channel();
     let door = Door::new(&front, Rc::clone(&services), tls, settings);

@@ -9,23 +9,36 @@ use crate::metrics::ShardsShown;
 use crate::trouble::Trouble;
 use crate::{clock, fill};
 
+type ClassesShown = Arc<dyn Fn() -> Vec<(&'static str, ShardStats)> + Send + Sync>;
+
 /// What its shards, its tier and its certificates say.
 #[derive(Clone)]
 pub(crate) struct Health {
     shards: ShardsShown,
+    classes: ClassesShown,
     tier: Arc<Trouble>,
     pub(crate) certificates: Watched,
 }
 
 impl Health {
-    pub(crate) const fn new(shards: ShardsShown, tier: Arc<Trouble>, certificates: Watched) -> Self {
-        Self { shards, tier, certificates }
+    pub(crate) fn new(
+        (shards, classes): (ShardsShown, ClassesShown),
+        tier: Arc<Trouble>,
+        certificates: Watched,
+    ) -> Self {
+        Self { shards, classes, tier, certificates }
     }
 
     /// What the shards say.
     #[must_use]
     pub(crate) fn shards(&self) -> Vec<ShardStats> {
         (self.shards)()
+    }
+
+    /// The storage classes that this node serves just now.
+    #[must_use]
+    pub(crate) fn classes(&self) -> Vec<(&'static str, ShardStats)> {
+        (self.classes)()
     }
 
     /// What is wrong with the tier.

@@ -173,7 +173,11 @@ impl FrontMetrics {
 
 /// The page that a scraper gets.
 #[must_use]
-pub(crate) fn render(fronts: &[&FrontMetrics], shards: &[ShardStats], recovery_took: Duration) -> String {
+pub(crate) fn render(
+    fronts: &[&FrontMetrics],
+    (shards, classes): (&[ShardStats], &[(&str, ShardStats)]),
+    recovery_took: Duration,
+) -> String {
     let mut page = Page(String::with_capacity(16 << 10));
     page.head("millrace_build_info", "gauge", "Always 1; the labels say what runs.");
     let labels = format!("{{version=\"{}\",commit=\"{}\"}}", version::VERSION, version::COMMIT);
@@ -199,7 +203,7 @@ pub(crate) fn render(fronts: &[&FrontMetrics], shards: &[ShardStats], recovery_t
     page.stages(fronts);
     page.fronts(fronts);
     page.limits(fronts);
-    page.shards(shards);
+    page.shards(shards, classes);
     page.0
 }
 
@@ -383,12 +387,16 @@ impl Page {
         }
     }
 
-    fn shards(&mut self, shards: &[ShardStats]) {
+    /// The shard of a storage class has its name for a number.
+    fn shards(&mut self, shards: &[ShardStats], classes: &[(&str, ShardStats)]) {
         for (name, kind, help, get) in SHARD_ROWS {
             let name = format!("millrace_shard_{name}");
             self.head(&name, kind, help);
             for (shard, stats) in shards.iter().enumerate() {
                 self.line(&name, &format!("{{shard=\"{shard}\"}}"), get(stats));
+            }
+            for (class, stats) in classes {
+                self.line(&name, &format!("{{shard=\"{class}\"}}"), get(stats));
             }
         }
         self.longest_steps(shards);
@@ -581,7 +589,7 @@ mod tests {
 
     #[test]
     fn every_metric_says_what_it_is() {
-        let page = render(&[&FrontMetrics::default()], &[ShardStats::default()], Duration::ZERO);
+        let page = render(&[&FrontMetrics::default()], (&[ShardStats::default()], &[]), Duration::ZERO);
         let mut seen = std::collections::BTreeSet::new();
         for line in page.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
             let (name, help) = line.split_once(' ').expect("a help text");
@@ -597,7 +605,7 @@ mod tests {
         a.request(0, 200, 15);
         b.request(0, 200, 25);
         b.append_stages[0].record(15);
-        let page = render(&[&a, &b], &[ShardStats::default()], Duration::from_millis(1234));
+        let page = render(&[&a, &b], (&[ShardStats::default()], &[]), Duration::from_millis(1234));
         assert!(
             page.contains(&format!("millrace_requests_total{{route=\"{}\",status=\"200\"}} 2\n", ROUTE_NAMES[0])),
             "{page}"

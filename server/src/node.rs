@@ -126,7 +126,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
             Err(why) => return refuse(EXIT_SYSTEM, &why),
         };
         match tier.desk(settings, claim, part.cluster.is_none(), Arc::clone(&trouble)) {
-            Ok(desk) => config.tier = Some(desk),
+            Ok((desk, journals)) => (config.tier, config.journals) = (Some(desk), Some(journals)),
             Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
         }
     }
@@ -457,7 +457,8 @@ fn start_fronts(
             let fronts: Vec<&FrontMetrics> = metrics.iter().map(|m| &**m).collect();
             let node = node.upgrade();
             let shards = node.as_ref().map(|node| node.stats()).unwrap_or_default();
-            let mut page = metrics::render(&fronts, &shards, recovery_took);
+            let classes = node.as_ref().map(|node| node.class_stats()).unwrap_or_default();
+            let mut page = metrics::render(&fronts, (&shards, &classes), recovery_took);
             traffic::render(&mut page, &traffic);
             certificates.render(&mut page);
             if let Some(peers) = &peers {
@@ -468,9 +469,10 @@ fn start_fronts(
         })
     };
     let health = {
-        let node = Arc::downgrade(node);
-        let shards = Arc::new(move || node.upgrade().map(|node| node.stats()).unwrap_or_default());
-        Health::new(shards, Arc::clone(&doors.trouble), doors.certificates.clone())
+        let (of_shards, of_classes) = (Arc::downgrade(node), Arc::downgrade(node));
+        let shards = Arc::new(move || of_shards.upgrade().map(|node| node.stats()).unwrap_or_default());
+        let classes = Arc::new(move || of_classes.upgrade().map(|node| node.class_stats()).unwrap_or_default());
+        Health::new((shards, classes), Arc::clone(&doors.trouble), doors.certificates.clone())
     };
     let limits = admission::Shared::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
     let mut seats = seats.into_iter();

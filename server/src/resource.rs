@@ -2,6 +2,7 @@
 //! gRPC only say how it looks on the wire.
 
 pub(crate) mod basins;
+mod claims;
 pub(crate) mod leases;
 pub(crate) mod streams;
 pub(crate) mod tokens;

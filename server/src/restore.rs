@@ -9,11 +9,12 @@ use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_di
 use engine::shard::SKIPPED_MAX;
 use model::GroupId;
 use tiering::bucket::Bucket;
+use tiering::journal::JOURNALS;
 use tiering::{ChunkId, Sink as _, create};
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
 use crate::size::ByteSize;
-use crate::tier::contents::{WHOLE, for_each, has_been_left, load, prove, told};
+use crate::tier::contents::{WHOLE, for_each, has_been_left, load, prove, prove_journals, told};
 use crate::tier::{Claim, open_express};
 use crate::tier_tool::open;
 
@@ -140,19 +141,35 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
             count(args.skip_seq_nums.into(), "number")
         );
     }
-    println!("start it with `millrace serve --data {} --tier {}`", args.data.display(), args.from);
+    if runtime.block_on(bucket.groups()).is_ok_and(|groups| groups.iter().any(|group| group.is_of_class())) {
+        println!(
+            "streams of the classes Standard and Express go on from their journals, and have lost nothing. If the buckets of Express are lost as well, see `millrace tier rebuild`"
+        );
+    }
+    let zones = if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
+    println!("start it with `millrace serve --data {} --tier {}{zones}`", args.data.display(), args.from);
     if args.no_verify {
         return ExitCode::SUCCESS;
     }
-    match runtime.block_on(verify(&bucket, chunks)) {
+    match runtime.block_on(verify(&bucket, &express, chunks)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The directory can be started all the same")),
     }
 }
 
 /// It comes last: who has lost a cluster need not wait for it.
-async fn verify(bucket: &Arc<Bucket>, chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
+async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], mut chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
     println!("all records are read now, to see whether they are whole; that may be cut short");
+    for group in [GroupId::STANDARD, GroupId::EXPRESS] {
+        chunks.extend(bucket.objects(group).await.map_err(told)?.into_iter().map(|(id, _)| (group, id)));
+    }
+    if prove_journals(bucket).await?.1 > 0 {
+        return Err("a journal of a storage class is damaged: if a server says that it cannot do without that, see `millrace tier rebuild`".to_owned());
+    }
+    for zone in express {
+        // What is damaged is told, and one that is away is no reason to stop: other zones have the same.
+        let _ = prove_journals(zone).await;
+    }
     let read = |(group, id)| {
         let bucket = Arc::clone(bucket);
         async move { prove(&bucket, group, id).await }
@@ -179,7 +196,7 @@ async fn bring_home(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> 
                     has_been_left(bucket).await?;
                 }
                 answered += 1;
-                names.retain(|name| !name.starts_with("probe/"));
+                names.retain(|name| !name.starts_with("probe/") && !name.starts_with(JOURNALS));
                 let bring = |name: String| {
                     let (bucket, tier) = (bucket.clone(), Arc::clone(tier));
                     async move { create(tier.as_ref(), &name, bucket.whole(&name).await?).await }

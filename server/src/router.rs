@@ -6,6 +6,7 @@ use api::{ApiError, Code};
 use engine::driver::BasinDirectory;
 use engine::event::{BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
+use model::claim::Ticket;
 use model::{BasinName, GroupId, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName};
 
 /// Looks up basins and places streams.
@@ -50,7 +51,13 @@ impl Router {
         self.routes.shard(group)
     }
 
-    /// All groups that have streams.
+    /// The groups of storage classes, with their shards.
+    #[must_use]
+    pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
+        self.routes.classes()
+    }
+
+    /// All groups that have names of streams.
     pub(crate) fn data_groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.routes.data_groups().iter().copied()
     }
@@ -80,7 +87,14 @@ impl Router {
     #[must_use]
     pub(crate) fn target(&self, basin: &BasinInfo, stream: StreamName) -> (ShardId, Target) {
         let group = self.routes.group(Slot::of(&basin.name, &stream));
-        let target = Target { group, basin_id: basin.id, basin: basin.name.clone(), stream, incarnation: None };
+        let target = Target {
+            group,
+            basin_id: basin.id,
+            basin: basin.name.clone(),
+            stream,
+            incarnation: None,
+            ticket: Ticket::default(),
+        };
         (self.shard(group), target)
     }
 }

@@ -6,6 +6,8 @@
 //! One per front, `!Send`, no locks. Requests wait in a slab whose places are used again; a place's generation is part
 //! of the token, so an answer to somebody who has left finds nobody. Bounded by what the lanes of the port take.
 
+pub(crate) mod class;
+
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
@@ -15,9 +17,10 @@ use std::time::Duration;
 
 use engine::driver::FrontPort;
 use engine::event::{Mail, Op, Reply, SessionId};
-use model::{Failure, ShardId, Unavailable};
+use model::{Failure, GroupId, ShardId, Unavailable};
 use replication::ReplicaId;
 
+use self::class::Hints;
 use crate::access::Access;
 use crate::peers::Links;
 use crate::peers::asks::{Outcome, Sent};
@@ -38,6 +41,9 @@ struct Inner {
     sessions: Cell<u64>,
     /// Other nodes, where there are any.
     links: Option<Rc<Links>>,
+    /// The storage classes that have shards.
+    classes: Box<[(GroupId, ShardId)]>,
+    hints: Hints,
 }
 
 /// A request that is on its way. Dropping it forgets the answer, and cancels a follow.
@@ -83,11 +89,19 @@ impl By<'_> {
         self.store.send(shard, op).map_err(|op| Unsent::Full(Box::new(op)))
     }
 
-    /// Sends a request and awaits the answer. Where there are other nodes it is sent again while nobody leads.
+    /// Sends a request and awaits the answer. One for a stream goes on to the shard of its storage class, if it is there.
     ///
     /// # Errors
     /// What the shard says, busy when the lane is full, or that the caller's token has ended.
     pub(crate) async fn ask(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
+        if self.may_be_elsewhere(&op) {
+            return self.search(shard, op).await.map(|(reply, _)| reply);
+        }
+        self.ask_leader(shard, op).await
+    }
+
+    /// Asks one group. Where there are other nodes it is sent again while nobody leads.
+    async fn ask_leader(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         if self.store.0.links.is_none() {
             return self.ask_once(shard, op).await;
         }
@@ -116,7 +130,7 @@ impl By<'_> {
 impl Store {
     /// A store over `port`, and `links` to other nodes. Somebody must run [`Store::pump`].
     #[must_use]
-    pub(crate) fn new(port: FrontPort, links: Option<Rc<Links>>) -> Self {
+    pub(crate) fn new(port: FrontPort, links: Option<Rc<Links>>, router: &Router) -> Self {
         Self(Rc::new(Inner {
             front: port.front(),
             port: RefCell::new(port),
@@ -125,6 +139,8 @@ impl Store {
             room: RefCell::default(),
             sessions: Cell::new(0),
             links,
+            classes: router.classes().into(),
+            hints: Hints::default(),
         }))
     }
 
@@ -138,6 +154,12 @@ impl Store {
     #[must_use]
     pub(crate) fn has_peers(&self) -> bool {
         self.0.links.is_some()
+    }
+
+    /// The groups of storage classes, with their shards.
+    #[must_use]
+    pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
+        &self.0.classes
     }
 
     /// Groups that nobody leads, as far as this node has heard.

@@ -2,6 +2,8 @@
 
 mod claim;
 pub(crate) mod contents;
+mod journal;
+pub(crate) mod rebuild;
 mod store;
 mod turns;
 
@@ -10,13 +12,14 @@ use std::fs::{self, File};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::driver::{TierDesk, TierOrder};
+use engine::driver::{JournalDesk, TierDesk, TierOrder};
 use engine::event::{CatalogPart, Looked, Merge, Proved, TierDone, TierJob, WriteThrough};
 use model::config::MeteredClass;
 use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
 use tiering::bucket::{Bucket, BufWriter, Unfit};
 use tiering::disk_cache::DiskCache;
+use tiering::journal::{FETCH_BYTES_MAX, Place};
 use tiering::shelf::Shelf;
 use tiering::zones::{LATE_MIB_MAX, Zones};
 use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, create, name};
@@ -34,8 +37,8 @@ use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
 
-/// By shard: the catalog that is being written.
-type Writers = Mutex<BTreeMap<ShardId, BufWriter>>;
+/// By shard: the catalog that is being written, and its term. A part may come late, from a life that the shard of a class had before.
+type Writers = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
 /// Ends its threads without waiting for a bucket that does not answer.
 struct Threads(Option<Runtime>);
@@ -104,7 +107,7 @@ impl Tier {
         self.place.as_deref()
     }
 
-    /// Takes what shards ask of it.
+    /// Takes what shards ask of it, and keeps the journals of storage classes.
     ///
     /// # Errors
     /// When it belongs to somebody else, and `is_alone` or that one has taken it over: in a cluster another node may be about to do that.
@@ -114,7 +117,7 @@ impl Tier {
         claim: Claim,
         is_alone: bool,
         trouble: Arc<Trouble>,
-    ) -> Result<TierDesk, String> {
+    ) -> Result<(TierDesk, JournalDesk), String> {
         let Self { url, bucket, express, threads, is_there, place: _ } = self;
         let runtime = threads.0.as_ref().expect("they end with the tier");
         // One that is away was waited for already. Whoever stores first looks whose it is.
@@ -129,6 +132,7 @@ impl Tier {
             Ok(()) | Err(Failure::NotNow(_)) => {}
         }
         let room = Arc::new(Room {
+            journals: journal::places(&bucket, &express),
             standard: Zones::new(vec![bucket.clone()]),
             shelf: Arc::new(Shelf::new(bucket, settings.tier_cache_bytes_max.0, disk_cache(settings))),
             express: Zones::new(express),
@@ -142,7 +146,12 @@ impl Tier {
             cutting: Cutting::default(),
             writers: Writers::default(),
         });
-        Ok(TierDesk::new(move |order| {
+        let threads = Arc::new(threads);
+        let journals = JournalDesk::new(room.journals.keys().copied().collect(), {
+            let (room, threads) = (Arc::clone(&room), Arc::clone(&threads));
+            move |group, begin, dir| room.open_journal(threads.0.as_ref().expect("they are kept"), (group, begin), dir)
+        });
+        let desk = TierDesk::new(move |order| {
             let Some(runtime) = &threads.0 else { return };
             let room = Arc::clone(&room);
             match order.job.clone() {
@@ -167,14 +176,16 @@ impl Tier {
                 TierJob::WriteThrough(job) => drop(runtime.spawn(room.write_through(job, order))),
                 TierJob::Delete(group, chunks) => drop(runtime.spawn(room.delete(group, chunks))),
             }
-        }))
+        });
+        Ok((desk, journals))
     }
 }
 
 /// What all jobs share.
 struct Room {
     shelf: Arc<Shelf>,
-    /// Where the classes have their records before they are acknowledged.
+    journals: BTreeMap<GroupId, Arc<Place>>,
+    /// Where what is written through goes.
     standard: Zones,
     express: Zones,
     packing: Packing,
@@ -277,14 +288,14 @@ impl Room {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
         let bucket = self.shelf.bucket();
         let begun = self.writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
-        let mut writer = match begun.filter(|_| !is_first) {
-            Some(writer) => writer,
+        let mut writer = match begun.filter(|(of, _)| !is_first && *of == term) {
+            Some((_, writer)) => writer,
             None if is_first => bucket.write_catalog(group, index, term),
             None => return Err(Failure::NotNow("the beginning of a catalog is lost".to_owned())),
         };
         writer.put(bytes).await.map_err(|error| Failure::NotNow(error.to_string()))?;
         if !is_last {
-            self.writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, writer);
+            self.writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, (term, writer));
             return Ok(());
         }
         writer.shutdown().await.map_err(|error| Failure::NotNow(error.to_string()))
@@ -406,9 +417,15 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
         return 0;
     }
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
-    let late = if settings.tier_express.is_empty() { 0 } else { (LATE_MIB_MAX as u64) << 20 };
+    let late = if settings.tier_express.is_empty() { 0 } else { (2 * LATE_MIB_MAX as u64) << 20 };
+    let classes = 1 + u64::from(!settings.tier_express.is_empty());
     let chunks = Cutting::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
-    settings.tier_cache_bytes_max.0 + disk_cache + late + ((READS_MIB_MAX as u64) << 20) + u64::from(shards) * chunks
+    settings.tier_cache_bytes_max.0
+        + disk_cache
+        + late
+        + ((READS_MIB_MAX as u64) << 20)
+        + (u64::from(shards) + classes) * chunks
+        + classes * FETCH_BYTES_MAX
 }
 
 /// They wait for the bucket most of the time, and otherwise compare and copy.

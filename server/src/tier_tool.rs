@@ -1,4 +1,4 @@
-//! `millrace tier`: what is in a tier, whether it is sound, what nobody needs, and what it costs.
+//! `millrace tier`: what is in a tier, whether it is sound, what nobody needs, and what it costs; and a new journal for a storage class.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read};
@@ -6,15 +6,20 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use clap::value_parser;
 use engine::format::catalog;
+use engine::shard::SKIPPED_MAX;
 use model::GroupId;
+use model::config::MeteredClass;
 use tiering::bucket::{Bucket, Dated};
 use tiering::{Chunk, ChunkId, Failure, Sink as _, name};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
-use crate::tier::contents::{WHOLE, for_each, prove, tell_missing, told};
+use crate::tier::contents::{WHOLE, for_each, journals, prove, prove_journals, tell_missing, told};
+use crate::tier::open_express;
+use crate::tier::rebuild::rebuild;
 
 /// The flags of `tier`.
 #[derive(Debug, clap::Args)]
@@ -33,6 +38,8 @@ enum What {
     Gc(GcArgs),
     /// Estimates what a day costs, from what is there and the /metrics of all nodes: `curl …/metrics | millrace tier cost URL`
     Cost(CostArgs),
+    /// Gives a storage class whose journal is lost a new one, of what the tier has. Its last seconds are LOST. Stop all servers first
+    Rebuild(RebuildArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -49,6 +56,24 @@ struct GcArgs {
     /// Needed: nothing is deleted from here, since only the servers know what is on its way
     #[arg(long, required = true)]
     dry_run: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct RebuildArgs {
+    #[command(flatten)]
+    of: Of,
+    /// Which
+    #[arg(long, value_parser = ["standard", "express"])]
+    class: String,
+    /// The buckets that Express has from now on, as `serve --tier-express` has them
+    #[arg(long, value_name = "URLS", default_value = "")]
+    express: String,
+    /// Numbers that each stream leaves out behind its records, as with `millrace restore`
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
+    skip_seq_nums: u32,
+    /// Needed: whatever the journal has and the tier has not is lost, though the journal be whole
+    #[arg(long, required = true)]
+    accept_data_loss: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -69,7 +94,11 @@ struct CostArgs {
 /// Does it.
 #[must_use]
 pub(crate) fn tier(args: &TierArgs) -> ExitCode {
-    let (What::Ls(of) | What::Verify(of) | What::Gc(GcArgs { of, .. }) | What::Cost(CostArgs { of, .. })) = &args.what;
+    let (What::Ls(of)
+    | What::Verify(of)
+    | What::Gc(GcArgs { of, .. })
+    | What::Cost(CostArgs { of, .. })
+    | What::Rebuild(RebuildArgs { of, .. })) = &args.what;
     let (bucket, runtime) = match open(&of.url) {
         Ok(opened) => opened,
         Err(status) => return status,
@@ -83,6 +112,10 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
             What::Verify(_) => verify(&bucket).await,
             What::Gc(_) => show_garbage(&bucket).await,
             What::Cost(args) => estimate(&bucket, args).await,
+            What::Rebuild(RebuildArgs { class, express, skip_seq_nums, .. }) => {
+                let group = GroupId::of_class(MeteredClass::named(class)).expect("it is one of the two");
+                rebuild(&bucket, &open_express(express)?, group, *skip_seq_nums).await.map(|said| print!("{said}"))
+            }
         }
     });
     match done {
@@ -130,7 +163,7 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
     if let Some((_, owner)) = bucket.owner().await.map_err(told)? {
         println!("it belongs to {owner}");
     }
-    println!("{:>6} {:>8} {:>12} {:>22} {:>10}", "group", "objects", "bytes", "records from … ago", "catalog");
+    println!("{:>8} {:>8} {:>12} {:>22} {:>10}", "group", "objects", "bytes", "records from … ago", "catalog");
     let (mut count, mut bytes) = (0, 0);
     for id in bucket.groups().await.map_err(told)? {
         let (listed, objects, age) = group_of(bucket, id).await?;
@@ -139,8 +172,8 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
         let last = listed.iter().map(|chunk| chunk.arrived_s.1).max();
         let span = first.zip(last).map(|(first, last)| format!("{} to {}", since(first), since(last)));
         println!(
-            "{:>6} {:>8} {:>12} {:>22} {:>10}",
-            id.0,
+            "{:>8} {:>8} {:>12} {:>22} {:>10}",
+            id.class_name().map_or_else(|| id.0.to_string(), str::to_owned),
             objects.len(),
             mib(group_bytes),
             span.as_deref().unwrap_or("-"),
@@ -149,11 +182,16 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
         (count, bytes) = (count + objects.len(), bytes + group_bytes);
     }
     println!("{count} objects, {}", mib(bytes));
+    let journals = journals(bucket).await?;
+    if !journals.is_empty() {
+        let bytes = journals.iter().map(|(_, bytes)| bytes).sum();
+        println!("and {} of the journals of storage classes, {}", journals.len(), mib(bytes));
+    }
     Ok(())
 }
 
 async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
-    let (mut count, mut lost) = (0, 0);
+    let (mut count, mut lost) = prove_journals(bucket).await?;
     for id in bucket.groups().await.map_err(told)? {
         let (listed, objects, _) = group_of(bucket, id).await?;
         lost += tell_missing(id, &listed, &objects);
@@ -203,7 +241,7 @@ async fn estimate(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
         );
     }
     std::io::stdin().read_to_string(&mut metrics).map_err(|error| error.to_string())?;
-    let mut bytes = 0;
+    let mut bytes: u64 = journals(bucket).await?.iter().map(|(_, bytes)| bytes).sum();
     for id in bucket.groups().await.map_err(told)? {
         bytes += bucket.objects(id).await.map_err(told)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
     }

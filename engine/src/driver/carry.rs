@@ -527,7 +527,12 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             }
             Effect::Checkpoint(part) => self.housekeeper.give(Job::Checkpoint(part)),
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
-            Effect::PublishLeader { group, leader, term } => self.peers().leaders.tell(group, leader, term),
+            Effect::PublishLeader { group, leader, term } => {
+                self.peers().leaders.tell(group, leader, term);
+                for (_, class) in self.seat.shared.routes.classes().iter().filter(|_| group == GroupId::METADATA) {
+                    self.wake_shards[usize::from(class.0)] = true;
+                }
+            }
             Effect::SendPeer { to, group, message, frames } => {
                 if frames.is_empty() && matches!(message, PeerMessage::Consensus(_)) {
                     self.together.entry(to).or_default().push((group, message));
@@ -537,8 +542,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             }
             Effect::SendGroup { to, message } => {
                 let shard = self.seat.shared.routes.shard(to).expect("one node has all groups");
-                if let Some(peers) = &self.seat.shared.peers {
-                    // Whoever leads it hears it.
+                if let Some(peers) = self.seat.shared.peers.as_ref().filter(|_| !to.is_of_class()) {
+                    // Whoever leads it hears it. A class is owned where group 0 is led.
                     let front = self.front_with_links();
                     peers.post_all(front, to, &message);
                     self.wake_fronts[front] = true;

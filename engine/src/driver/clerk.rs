@@ -109,6 +109,7 @@ impl Clerk {
             | Op::AppliedIndex { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
+            | Op::OfClass { .. }
             | Op::Recall { .. } => panic!("not asked in these tests"),
         }
     }

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use model::config::MeteredClass;
 use model::placement::Placement;
-use model::{Routes, ShardId};
+use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaId, Voters};
 
+use super::journal::JournalDesk;
 use super::report::{MemoryBudget, StartError};
 use super::tier::TierDesk;
 use crate::log::writer::IN_FLIGHT_MAX;
@@ -88,6 +89,8 @@ pub struct NodeConfig {
     pub write_here_bytes_max: usize,
     /// Who has the tier, if there is one.
     pub tier: Option<TierDesk>,
+    /// Who has the journals of storage classes; there is a tier then.
+    pub journals: Option<JournalDesk>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
     /// See [`ShardConfig::has_express`].
@@ -119,6 +122,7 @@ impl NodeConfig {
             outstanding_max: 16_384,
             write_here_bytes_max: 128 << 10,
             tier: None,
+            journals: None,
             tier_flush_us: 60_000_000,
             has_express: false,
             default_class: MeteredClass::Native,
@@ -189,17 +193,42 @@ impl NodeConfig {
         }
     }
 
+    /// The groups of the storage classes that have shards.
+    pub(super) fn classes(&self) -> &[GroupId] {
+        self.journals.as_ref().map_or(&[], JournalDesk::groups)
+    }
+
+    /// What the shard of a storage class is made with. Of its log nothing depends on a node: any may have it next.
+    pub(super) fn class(&self, group: GroupId) -> ShardConfig {
+        let placement = Placement { groups_count: 1, shards_count: 1 };
+        let recorded = Recorded { directory_id: group.0.into(), placement, segment_bytes: SEGMENT_BYTES_MIN };
+        ShardConfig {
+            voters: Voters::sole(),
+            extent_bytes_max: EXTENT_BYTES_MIN,
+            in_flight_max: CLASS_IN_FLIGHT_MAX,
+            cache_bytes_max: CLASS_CACHE_BYTES,
+            index_bytes_max: CLASS_INDEX_BYTES / 5 * 4,
+            checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
+            tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
+            accept_data_loss: false,
+            ..self.shard(ShardId(0), Routes::of_class(group), &recorded, CLASS_SEGMENTS_MAX)
+        }
+    }
+
     /// What all shards together may use.
     pub(super) fn memory(&self, shards_count: u16) -> MemoryBudget {
         let lane_bytes = super::mailbox::Lane::bytes(self.lane_outstanding_max());
         let all = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
         let fates_bytes = if self.voters.is_sole() { 0 } else { FATES_BYTES };
+        let classes = |bytes_per_class: usize| (bytes_per_class * self.classes().len()) as u64;
+        let queues_bytes = lane_bytes * usize::from(self.fronts);
         MemoryBudget {
-            cache_bytes: self.cache_bytes_max as u64,
-            index_bytes: all(self.shard_index_bytes_max(shards_count)),
-            // The open extent and those in flight; sealed ones move on into the cache.
-            pending_bytes: all(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2)),
-            queue_bytes: all(lane_bytes * usize::from(self.fronts) + fates_bytes),
+            cache_bytes: self.cache_bytes_max as u64 + classes(CLASS_CACHE_BYTES),
+            index_bytes: all(self.shard_index_bytes_max(shards_count)) + classes(CLASS_INDEX_BYTES),
+            // The open extent and those in flight; sealed ones move on into the cache. Those of a class are in an object as well.
+            pending_bytes: all(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
+                + classes(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
+            queue_bytes: all(queues_bytes + fates_bytes) + classes(queues_bytes),
         }
     }
 }
@@ -239,5 +268,13 @@ const SHARDS_MAX: u16 = 256;
 const FRONTS_MAX: u16 = 256;
 /// Below this a shard would index wide windows only, and reads would look at much that is not asked for.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
+/// Segments of a storage class. A new owner reads all of them before it serves.
+const CLASS_SEGMENTS_MAX: u64 = 16;
+/// And it reads an object for each commit in them: so none is written for longer than this.
+const CLASS_FLUSH_US_MAX: u64 = 10_000_000;
+/// Extents that share an object.
+const CLASS_IN_FLIGHT_MAX: usize = 8;
+const CLASS_CACHE_BYTES: usize = 32 << 20;
+const CLASS_INDEX_BYTES: usize = 32 << 20;
 /// Below this a lane would refuse what a single busy connection asks.
 const LANE_OUTSTANDING_MIN: usize = 512;

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
 
-use rustix::event::{EventfdFlags, eventfd};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
+use smallvec::SmallVec;
 
 /// The eventfd of one thread and whether that thread is about to sleep on it.
 #[derive(Debug)]
@@ -74,6 +75,27 @@ impl Doorbell {
             Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
             Err(errno) => panic!("an eventfd of ours cannot be read: {errno}"),
         }
+    }
+}
+
+/// Blocks until one of these is rung, or for so long; not at all if something has come before they knew of it.
+pub(super) fn sleep_on(bells: &[&Doorbell], for_us: Option<u64>, has_news: impl FnOnce() -> bool) {
+    bells.iter().for_each(|bell| bell.announce_sleep());
+    if !has_news() {
+        wait_for(bells, for_us);
+    }
+    bells.iter().for_each(|bell| bell.awake());
+}
+
+/// Blocks until one of these is readable, or for so long. Sleep was announced at all of them.
+pub(super) fn wait_for(bells: &[&Doorbell], for_us: Option<u64>) {
+    let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let timeout = for_us.map(|us| Timespec { tv_sec: whole(us / 1_000_000), tv_nsec: whole(us % 1_000_000 * 1000) });
+    let mut fds: SmallVec<[PollFd<'_>; 2]> = bells.iter().map(|bell| PollFd::new(*bell, PollFlags::IN)).collect();
+    match poll(&mut fds, timeout.as_ref()) {
+        Ok(0) | Err(Errno::INTR) => {}
+        Ok(_) => bells.iter().for_each(|bell| bell.clear()),
+        Err(errno) => panic!("an eventfd of ours cannot be polled: {errno}"),
     }
 }
 

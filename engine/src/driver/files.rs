@@ -33,6 +33,11 @@ impl LogDir {
         Self { path: data_dir.join("log").join(&name), begun: data_dir.join(format!("log-{name}.{BEGUN}")) }
     }
 
+    /// One that is no part of a data directory's log.
+    pub(super) fn at(path: PathBuf) -> Self {
+        Self { begun: path.join(BEGUN), path }
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }

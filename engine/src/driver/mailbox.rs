@@ -271,7 +271,8 @@ impl FrontPort {
             | Op::AppliedIndex { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
-            | Op::Recall { .. } => lane.send_answered(request),
+            | Op::Recall { .. }
+            | Op::OfClass { .. } => lane.send_answered(request),
         }
     }
 

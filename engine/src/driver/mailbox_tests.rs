@@ -24,6 +24,7 @@ fn target() -> Target {
         basin: BasinName::try_from("basin-of-tests").unwrap(),
         stream: StreamName::try_from("stream").unwrap(),
         incarnation: None,
+        ticket: model::claim::Ticket::default(),
     }
 }
 

@@ -2,15 +2,17 @@
 //!
 //! A [`Node`] is all shards of a process over one data directory. Fronts reach them through [`FrontPort`]s. Three drivers
 //! run a shard: `inline` (on the thread of a front), `glommio` (an executor and an io_uring of its own per core) and
-//! `threads` (blocking system calls); what they share is `carry`. Two things end the process at once, each with its own exit status: a write or sync that failed
+//! `threads` (blocking system calls); what they share is `carry`. The shard of a storage class has a driver of its own, `class`.
+//! Two things end the process at once, each with its own exit status: a write or sync that failed
 //! ([`EXIT_DEVICE`]) and a panic on a thread of a shard ([`EXIT_PANIC`]).
 //!
-//! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
-//! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads` < `node`.
+//! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard`, `journal` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
+//! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads`, `class` < `node`.
 
 mod appends;
 mod basins;
 mod carry;
+mod class;
 #[cfg(test)]
 mod clerk;
 mod clock;
@@ -27,6 +29,7 @@ mod housekeeper;
 mod image;
 mod inline;
 mod inspect;
+mod journal;
 mod mailbox;
 mod node;
 mod owner;
@@ -50,12 +53,13 @@ pub use directory::{check_has_no_log, record_directory, regroup_directory};
 pub use guard::before_exit;
 pub use inline::{HostedRest, HostedShard, RunningShard};
 pub use inspect::{Inspection, inspect_directory};
+pub use journal::{Begin, Done, FileChange, Journal, JournalDesk};
 pub use mailbox::{DRAIN_MAX, FrontPort};
 pub use node::Node;
 pub use owner::{DirectoryUser, directory_user, is_owner};
 pub use peers::Leaders;
 pub use report::{DriverKind, MemoryBudget, NodeReport, StartError, count};
-pub use restore::restore_directory;
+pub use restore::{restore_class, restore_directory};
 pub use tier::{TierDesk, TierOrder};
 pub use tokens::{Grant, NEWS_TIME_MAX, TokenDirectory};
 

@@ -2,16 +2,18 @@
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use model::{Routes, ShardId};
+use model::{GroupId, Routes, ShardId};
 use table::TableId;
 
 use super::basins::BasinDirectory;
 use super::carry::{Carrier, Machine};
+use super::class::{self, ClassRoom};
 use super::clock::Clock;
 use super::config::{Driver, NodeConfig};
 use super::device::{DeviceProbe, probe_device};
@@ -90,7 +92,7 @@ impl Node {
             rooms.push(room);
         }
         let recovery_began = Instant::now();
-        let (threads, hosted, recovered) = match driver {
+        let (mut threads, hosted, recovered) = match driver {
             DriverKind::Glommio | DriverKind::Threads => {
                 let (threads, recovered) = start_threads(rooms, driver, recover, || directory.raise_format())?;
                 (threads, Vec::new(), recovered)
@@ -101,6 +103,7 @@ impl Node {
                 (Vec::new(), hosted, recovered)
             }
         };
+        threads.extend(start_classes(config, &shared, &directory.dir)?);
         let report = NodeReport {
             driver,
             driver_reason,
@@ -190,7 +193,17 @@ impl Node {
             let lag_us = stats.tier_lacks_since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
             ShardStats { tier_lag_seconds: lag_us.div_ceil(1_000_000), ..stats }
         };
-        self.shared.boards.iter().map(Board::stats).map(aged).collect()
+        let shards_count = self.report.placement.shards_count.into();
+        self.shared.boards.iter().take(shards_count).map(Board::stats).map(aged).collect()
+    }
+
+    /// The same of the storage classes that this node serves just now, each with its name.
+    #[must_use]
+    pub fn class_stats(&self) -> Vec<(&'static str, ShardStats)> {
+        let of = |(group, shard): &(GroupId, ShardId)| {
+            Some((group.class_name()?, self.shared.boards[usize::from(shard.0)].stats()))
+        };
+        self.shared.routes.classes().iter().filter_map(of).filter(|(_, stats)| stats.has_tier).collect()
     }
 
     /// Tells the shards to refuse new appends and waits until all that was accepted is durable and answered; false when
@@ -263,12 +276,12 @@ fn choose(asked: Driver) -> Result<(DriverKind, String), StartError> {
 
 /// Makes all queues.
 fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) -> Result<Arc<Shared>, StartError> {
-    let shards = 0..directory.recorded.placement.shards_count;
+    let shards = 0..usize::from(directory.recorded.placement.shards_count) + config.classes().len();
     let failed = || StartError::io("make an eventfd for", &directory.dir);
     let lanes = || (0..config.fronts).map(|_| Arc::new(Lane::new(config.lane_outstanding_max()))).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
     let fronts = (0..config.fronts).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
-    let routes = Routes::of_one_node(directory.recorded.placement);
+    let routes = Routes::of_one_node(directory.recorded.placement).with_classes(config.classes());
     let peers = PeerLanes::new(&config.voters, &routes, config.fronts).map(Arc::new);
     Ok(Arc::new(Shared {
         clock: Clock::start(),
@@ -283,6 +296,25 @@ fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) ->
         fronts: fronts.collect::<Result<_, StartError>>()?,
         boards: shards.map(|_| Board::default()).collect(),
     }))
+}
+
+/// Starts a thread for each storage class.
+fn start_classes(config: &NodeConfig, shared: &Arc<Shared>, dir: &Path) -> Result<Vec<JoinHandle<()>>, StartError> {
+    let Some(journals) = &config.journals else { return Ok(Vec::new()) };
+    let start = |&(group, shard): &(GroupId, ShardId)| {
+        let seat = Seat { shard, shared: Arc::clone(shared) };
+        let dir = dir.join(format!("{}.tmp", group.class_name().expect("it is of a class")));
+        let failed = StartError::io("start a thread for", &dir);
+        class::start(ClassRoom {
+            seat,
+            group,
+            config: config.class(group),
+            journals: journals.clone(),
+            dir: dir.clone(),
+        })
+        .map_err(failed)
+    };
+    shared.routes.classes().iter().map(start).collect()
 }
 
 /// How a shard comes to be.

@@ -100,6 +100,7 @@ fn target() -> Target {
         basin: basin(),
         stream: StreamName::try_from("stream").unwrap(),
         incarnation: None,
+        ticket: model::claim::Ticket::default(),
     }
 }
 

@@ -46,14 +46,24 @@ impl Leaders {
     /// The node that leads a group.
     #[must_use]
     pub fn of(&self, group: GroupId) -> Option<ReplicaId> {
-        let leader = self.by_group.get(&group)?.leader.load(Ordering::Acquire);
+        let leader = self.lead(group)?.leader.load(Ordering::Acquire);
         Some(ReplicaId(leader)).filter(|leader| leader.0 != 0)
     }
 
     /// The term in which it does.
     #[must_use]
     pub fn term(&self, group: GroupId) -> u64 {
-        self.by_group.get(&group).map_or(0, |lead| lead.term.load(Ordering::Acquire))
+        self.lead(group).map_or(0, |lead| lead.term.load(Ordering::Acquire))
+    }
+
+    /// The same, if that is this node.
+    pub(super) fn term_here(&self, group: GroupId) -> Option<u64> {
+        (self.of(group) == Some(self.me)).then(|| self.term(group))
+    }
+
+    /// Whoever leads group 0 owns the storage classes.
+    fn lead(&self, group: GroupId) -> Option<&Lead> {
+        self.by_group.get(if group.is_of_class() { &GroupId::METADATA } else { &group })
     }
 
     /// All groups, in order.

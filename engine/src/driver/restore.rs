@@ -1,14 +1,17 @@
-//! Makes a data directory out of what the tier has.
+//! Makes a data directory, or the log of a storage class, out of what the tier has.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
+use bytes::Bytes;
 use model::{Routes, ShardId};
 
 use super::config::NodeConfig;
 use super::directory::{DataDirectory, check_has_no_log};
-use super::files::{LogDir, make_file};
+use super::files::{LogDir, make_dir, make_file};
+use super::journal::FileChange;
 use super::report::StartError;
 use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
 
@@ -50,6 +53,30 @@ pub fn restore_directory(
     }
     directory.leave().map_err(StartError::io("use", &directory.dir))?;
     Ok(streams)
+}
+
+/// Makes the log of a storage class in `dir`, of what the tier has of its group. Returns what its new journal has to be told, and its streams.
+///
+/// # Errors
+/// When a catalog is damaged, or the directory cannot be written.
+pub fn restore_class(
+    group: TieredGroup,
+    dir: &Path,
+    skipped: u32,
+) -> Result<(Vec<FileChange>, Vec<RestoredStream>), String> {
+    let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class(group.id));
+    let (files, streams) = restore(&config, vec![group], &[], skipped)?;
+    let written = make_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
+    written.map_err(|error| format!("{}: {error}", dir.display()))?;
+    let whole =
+        files.table.iter().map(|(id, _)| log.table(*id)).chain([log.tables(), log.checkpoint(CheckpointCopy::First)]);
+    let mut changes: Vec<_> = whole.map(FileChange::Put).collect();
+    for (segment, begins) in files.segments {
+        let path = log.segment(segment);
+        changes.push(FileChange::Make { path: path.clone(), bytes: config.segment_bytes, head: Bytes::new() });
+        changes.push(FileChange::Write { path, offset: 0, bytes: begins });
+    }
+    Ok((changes, streams))
 }
 
 /// Writes the files of a log; the checkpoint last, without which there is none.

@@ -8,11 +8,10 @@ use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use crossbeam_queue::ArrayQueue;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
 
 use super::carry::{Carrier, Machine, Rest};
 use super::device::DurabilityOp;
+use super::doorbell::wait_for;
 use super::guard::StopOnPanic;
 use super::mailbox::Inbox;
 use super::seat::Seat;
@@ -28,16 +27,7 @@ pub(super) fn run<M: Machine>(carrier: &mut Carrier<M, HelperThreads>, seat: &Se
             Rest::None => {}
             Rest::Stop => return,
             Rest::Until(at_us) => {
-                let timeout = at_us.map(|at_us| {
-                    let left_us = at_us.saturating_sub(seat.shared.clock.mono_us());
-                    let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-                    Timespec { tv_sec: whole(left_us / 1_000_000), tv_nsec: whole(left_us % 1_000_000 * 1000) }
-                });
-                match poll(&mut [PollFd::new(doorbell, PollFlags::IN)], timeout.as_ref()) {
-                    Ok(0) | Err(Errno::INTR) => {}
-                    Ok(_) => doorbell.clear(),
-                    Err(errno) => panic!("an eventfd of ours cannot be polled: {errno}"),
-                }
+                wait_for(&[doorbell], at_us.map(|at_us| at_us.saturating_sub(seat.shared.clock.mono_us())));
                 carrier.woken();
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::claim::Ticket;
 use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
 use model::{BasinId, BasinInfo, Failure, LeaseInfo, Position, StreamId, StreamInfo};
 
@@ -40,6 +41,8 @@ pub enum Reply {
     Done,
     /// The last entry of a group that is applied.
     Applied(u64),
+    /// To claim a name with.
+    Ticket(Ticket),
     /// It did not happen, or may have: the failure tells.
     Failed(Failure),
 }

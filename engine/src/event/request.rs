@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::claim::Ticket;
 use model::config::{BasinConfig, BasinReconfiguration, Cipher, ResolvedStreamConfig, StreamReconfiguration};
 use model::lease::{LeaseDuration, LeaseHolder};
 use model::{AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, NamePrefix, StreamId, StreamName, TokenId};
@@ -188,6 +189,29 @@ pub enum Op {
         /// When it was sent, on the clock of `Now::mono_us`.
         asked_us: u64,
     },
+    /// What only a storage class is asked.
+    OfClass {
+        /// Its group.
+        group: GroupId,
+        /// What.
+        ask: ClassAsk,
+    },
+}
+
+/// What only a storage class is asked.
+#[derive(Debug, Clone)]
+pub enum ClassAsk {
+    /// To claim a name with; answered by `Reply::Ticket`.
+    Ticket,
+    /// Those of these streams that it has, a page of them at most; answered by `Reply::Streams`.
+    Streams {
+        /// The basin.
+        basin_id: BasinId,
+        /// In order.
+        names: Vec<StreamName>,
+    },
+    /// As [`Op::MeterStorage`].
+    Storage(StorageOf),
 }
 
 /// Who shall lead, as the operator of a cluster says.
@@ -204,15 +228,61 @@ impl LeadOrder {
     pub const KEPT_MINUTES: u64 = 10;
 }
 
+/// The target of an op, as the op is borrowed.
+macro_rules! target_of {
+    ($op:expr) => {
+        match $op {
+            Op::Append(Append { target, .. })
+            | Op::Read(Read { target, .. })
+            | Op::Follow(Follow { target, .. })
+            | Op::OpenSession { target, .. }
+            | Op::CheckTail { target, .. }
+            | Op::CreateStream { target, .. }
+            | Op::EnsureStream { target, .. }
+            | Op::ReconfigureStream { target, .. }
+            | Op::GetStreamConfig { target }
+            | Op::DeleteStream { target }
+            | Op::Lease { target, .. }
+            | Op::MeterStorage(StorageOf::Stream(target)) => Some(target),
+            Op::EndSession(_)
+            | Op::CancelFollow(_)
+            | Op::ListStreams { .. }
+            | Op::MeterStorage(StorageOf::Basin(_) | StorageOf::BasinsAfter(_))
+            | Op::CreateBasin { .. }
+            | Op::EnsureBasin { .. }
+            | Op::ReconfigureBasin { .. }
+            | Op::DeleteBasin { .. }
+            | Op::IssueToken { .. }
+            | Op::RevokeToken { .. }
+            | Op::AppliedIndex { .. }
+            | Op::AwaitApplied { .. }
+            | Op::Lead(_)
+            | Op::Recall { .. }
+            | Op::OfClass { .. } => None,
+        }
+    };
+}
+
 impl Op {
+    /// The stream that it is about.
+    #[must_use]
+    pub const fn target(&self) -> Option<&Target> {
+        target_of!(self)
+    }
+
+    /// The same, to send it elsewhere.
+    pub const fn target_mut(&mut self) -> Option<&mut Target> {
+        target_of!(self)
+    }
+
     /// The group whose leader has to be asked; `None` when any node may be, or this one has to.
     #[must_use]
     pub const fn group(&self) -> Option<GroupId> {
         match self {
-            Self::Append(append) => Some(append.target.group),
-            Self::Read(read) => Some(read.target.group),
-            Self::Follow(follow) => Some(follow.target.group),
-            Self::OpenSession { target, .. }
+            Self::Append(Append { target, .. })
+            | Self::Read(Read { target, .. })
+            | Self::Follow(Follow { target, .. })
+            | Self::OpenSession { target, .. }
             | Self::CheckTail { target, .. }
             | Self::CreateStream { target, .. }
             | Self::EnsureStream { target, .. }
@@ -227,7 +297,7 @@ impl Op {
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
             | Self::RevokeToken { .. } => Some(GroupId::METADATA),
-            Self::AppliedIndex { group } => Some(*group),
+            Self::AppliedIndex { group } | Self::OfClass { group, .. } => Some(*group),
             Self::EndSession(_)
             | Self::CancelFollow(_)
             | Self::ListStreams { .. }
@@ -237,12 +307,59 @@ impl Op {
             | Self::Recall { .. } => None,
         }
     }
+
+    /// Whether it matters if it was carried out.
+    #[must_use]
+    pub const fn changes(&self) -> bool {
+        match self {
+            Self::Read(_)
+            | Self::Follow(_)
+            | Self::CancelFollow(_)
+            | Self::OpenSession { .. }
+            | Self::EndSession(_)
+            | Self::CheckTail { .. }
+            | Self::GetStreamConfig { .. }
+            | Self::ListStreams { .. }
+            | Self::MeterStorage(_)
+            | Self::AppliedIndex { .. }
+            | Self::AwaitApplied { .. }
+            | Self::Lead(_)
+            | Self::Recall { .. }
+            | Self::OfClass { .. } => false,
+            Self::Append(_)
+            | Self::CreateStream { .. }
+            | Self::EnsureStream { .. }
+            | Self::ReconfigureStream { .. }
+            | Self::DeleteStream { .. }
+            | Self::Lease { .. }
+            | Self::CreateBasin { .. }
+            | Self::EnsureBasin { .. }
+            | Self::ReconfigureBasin { .. }
+            | Self::DeleteBasin { .. }
+            | Self::IssueToken { .. }
+            | Self::RevokeToken { .. } => true,
+        }
+    }
+
+    /// Whether it creates its stream when there is none.
+    #[must_use]
+    pub const fn creates(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateStream { .. }
+                | Self::EnsureStream { .. }
+                | Self::Append(Append { create: Some(_), .. })
+                | Self::Read(Read { create: Some(_), .. })
+                | Self::OpenSession { create: Some(_), .. }
+                | Self::CheckTail { create: Some(_), .. }
+        )
+    }
 }
 
 /// A stream as a request names it. The front has resolved the basin and the group.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// The group that owns the stream's slot.
+    /// The group that owns the stream's slot, or that of its storage class.
     pub group: GroupId,
     /// The basin's incarnation.
     pub basin_id: BasinId,
@@ -252,6 +369,8 @@ pub struct Target {
     pub stream: StreamName,
     /// The incarnation a session began with: another one under the same name is "not found".
     pub incarnation: Option<StreamId>,
+    /// For the group of a class: that of the claim which has led there.
+    pub ticket: Ticket,
 }
 
 /// How a missing stream is created.

@@ -91,7 +91,14 @@ impl Shard {
     /// clear record in a stream with a cipher, no sealed one in a stream without, none under another cipher.
     fn try_append(&mut self, now: Now, to: ReplyTo, arrived_us: u64, append: Append) -> Result<Option<Place>, Refusal> {
         let Append { target, batch, match_seq_num, fencing_token, create, session: _, origin } = append;
-        self.check_space(self.purpose(&target, &batch))?;
+        if let Err(full) = self.check_space(self.purpose(&target, &batch)) {
+            // A stream of a class needs no room here.
+            return Err(self
+                .find(&target)
+                .err()
+                .filter(|(why, _)| matches!(why, Failure::Elsewhere(_)))
+                .unwrap_or(full));
+        }
         let place = self.resolve_to_write(now, &target, create)?;
         if self.is_through_stuck(place) {
             return Err((Unavailable::TierBehind.into(), self.ticket(place)));
@@ -264,7 +271,8 @@ impl Shard {
                 Some(_) | None => Err((not_found(target), Ticket::AT_ONCE)),
             };
         }
-        Ok(self.state.groups[group].find(target.basin_id, &target.stream).map(|id| (group, id)))
+        let found = self.state.groups[group].find(target.basin_id, &target.stream);
+        self.unless_elsewhere(target, found.map(|id| (group, id)))
     }
 
     /// A stream as its leader sees it: with what is on its way.
@@ -307,6 +315,7 @@ impl Shard {
         if self.state.refuses(group, target.basin_id) {
             return Err((Rejected::BasinDeleting(target.basin.clone()).into(), Ticket::AT_ONCE));
         }
+        self.take_in(target, &spec)?;
         let index = self.state.groups[group].next_index();
         let (ahead, agreed) = self.state.groups[group].faces();
         let Some(id) = ahead.streams.allocate(&agreed.catalog) else {

@@ -69,6 +69,8 @@ impl Shard {
                 let (info, ticket) = (stream.agreed.info(), self.ticket(place));
                 if *stream.config() == spec.config {
                     self.reply_after(ticket, to, Reply::Stream(info, Provision::Noop), effects);
+                } else if let Err(refusal) = self.keeps_class(place, &spec.config) {
+                    self.fail(to, refusal, effects);
                 } else if self.may_use_space(Purpose::Change, to, effects) {
                     self.stage_configure(place, spec.config, Some((to, Reply::Stream(info, Provision::Updated))));
                 }
@@ -87,11 +89,12 @@ impl Shard {
         match self.existing_place(target) {
             Err(refusal) => self.fail(to, refusal, effects),
             Ok(place) => {
-                if !self.may_use_space(Purpose::Change, to, effects) {
-                    return;
-                }
                 let config = Arc::new(change.of_stream(self.stream(place).config(), defaults));
-                self.stage_configure(place, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
+                if let Err(refusal) = self.keeps_class(place, &config) {
+                    self.fail(to, refusal, effects);
+                } else if self.may_use_space(Purpose::Change, to, effects) {
+                    self.stage_configure(place, Arc::clone(&config), Some((to, Reply::StreamConfig(config))));
+                }
             }
         }
     }
@@ -127,6 +130,8 @@ impl Shard {
             Ok(None) => return self.fail(to, (not_found(target), Ticket::AT_ONCE), effects),
             Err(refusal) => return self.fail(to, refusal, effects),
         };
+        // Whoever is answered lets go of the claim, which may be a later one than this stream had.
+        self.spend_ticket(target);
         match self.stream(place).outlook() {
             Outlook::Creating | Outlook::Active => {
                 if self.may_use_space(Purpose::Room, to, effects) {
@@ -306,8 +311,14 @@ impl Shard {
         let Some(metadata) = self.state.group(GroupId::METADATA) else { return };
         let Some(lead) = &mut self.state.groups[metadata].lead else { return };
         let now_s = now_s(now);
+        if lead.drops.next_s().is_none_or(|at_s| at_s > now_s) {
+            return;
+        }
+        let routes = &self.config.routes;
+        let all: Vec<_> =
+            routes.data_groups().iter().chain(routes.classes().iter().map(|(it, _)| it)).copied().collect();
         for _ in 0..DROPS_MAX {
-            let Some((basin, groups)) = lead.drops.start(now_s, self.config.routes.data_groups()) else { return };
+            let Some((basin, groups)) = lead.drops.start(now_s, &all) else { return };
             self.work.add(groups.len() as u64);
             for to in groups {
                 effects.push(Effect::SendGroup { to: *to, message: GroupMessage::DropBasin(basin) });

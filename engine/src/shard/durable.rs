@@ -27,7 +27,10 @@ impl Shard {
     pub(crate) fn extent_durable(&mut self, now: Now, lsn: Lsn, effects: &mut Effects) {
         self.writer.durable(lsn);
         self.catch_up(now, effects);
-        self.timer.note_durable(now);
+        // In a bucket nothing is torn, and each object costs money.
+        if self.config.class().is_none() {
+            self.timer.note_durable(now);
+        }
         self.go_on(now, effects);
     }
 

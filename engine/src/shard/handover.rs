@@ -289,8 +289,10 @@ impl Shard {
     fn better_leader(&mut self, now: Now, at: usize) -> Option<ReplicaId> {
         let (home, leads_badly) = (self.home(self.state.groups[at].id), self.away_seconds(now) > 0);
         let is_kept = self.peers.handover.kept.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
-        let Group { replica, lead, .. } = &mut self.state.groups[at];
-        let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home);
+        let Group { id, replica, lead, .. } = &mut self.state.groups[at];
+        // Storage classes go along with group 0, and that takes them seconds.
+        let has_classes = *id == GroupId::METADATA && !self.config.routes.classes().is_empty();
+        let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home).map(|it| if has_classes { home } else { it });
         let Voters { me, .. } = self.config.voters;
         let handover = &self.peers.handover;
         let is_near = |id: &ReplicaId| replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);

@@ -15,6 +15,7 @@ use crate::read::cache::TailCache;
 use crate::read::trimmed::Trimmed;
 use crate::read::waiters::Waiters;
 use crate::shard::checkpoint::{Checkpoint, Damage, Loaded, load, replay_end};
+use crate::shard::class::Tickets;
 use crate::shard::cleaner::Cleaner;
 use crate::shard::control::METADATA;
 use crate::shard::follow::Peers;
@@ -186,6 +187,7 @@ impl Shard {
             index_bytes,
             tables,
             tier: Tier::new(SegmentNo(through)),
+            tickets: Tickets::default(),
             cleaner,
             checkpoint: Checkpoint::new(at.end, damage),
             peers,

@@ -168,7 +168,14 @@ pub(crate) fn basin() -> BasinName {
 pub(crate) fn target(stream: &str) -> Target {
     let stream = StreamName::try_from(stream).expect("valid");
     let group = config().routes.group(Slot::of(&basin(), &stream));
-    Target { group, basin_id: BasinId(1), basin: basin(), stream, incarnation: None }
+    Target {
+        group,
+        basin_id: BasinId(1),
+        basin: basin(),
+        stream,
+        incarnation: None,
+        ticket: model::claim::Ticket::default(),
+    }
 }
 
 pub(crate) fn batch(bodies: &[&[u8]]) -> Batch {

@@ -60,7 +60,7 @@ impl StepKind {
                 | Op::AwaitApplied { .. }
                 | Op::Lead(_)
                 | Op::Recall { .. } => Self::Read,
-                Op::ListStreams { .. } | Op::MeterStorage(_) => Self::List,
+                Op::ListStreams { .. } | Op::MeterStorage(_) | Op::OfClass { .. } => Self::List,
                 Op::OpenSession { .. }
                 | Op::EndSession(_)
                 | Op::CreateStream { .. }

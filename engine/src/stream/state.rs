@@ -104,6 +104,7 @@ impl Stream {
             created_at_ms: self.created_ms,
             deleted_at_ms: (self.deleted_ms != 0).then_some(self.deleted_ms),
             cipher: self.cipher,
+            claimed_by: self.config.claimed_by(),
         }
     }
 

@@ -350,7 +350,9 @@ impl PeerDoor {
 /// An answer that a node of this protocol understands.
 fn known_to(protocol: u16, reply: Reply) -> Reply {
     let Reply::Failed(failure) = &reply else { return reply };
-    let former = if protocol >= 4 {
+    let former = if protocol < Protocols::CLASSES && matches!(failure, Failure::Elsewhere(_)) {
+        Unavailable::NotLeading.into()
+    } else if protocol >= 4 {
         return reply;
     } else if let Failure::Rejected(why @ Rejected::TooManyStreams) = failure {
         Rejected::Invalid(why.to_string()).into()

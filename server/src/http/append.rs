@@ -232,27 +232,29 @@ pub(crate) async fn append_sealed(
     }
     let mut found = None;
     for _ in 0..CIPHER_TRIES_MAX {
-        if found.is_none() {
-            let op = Op::OpenSession { target: target.clone(), create: create.clone() };
-            let reply = caller.store().ask(shard, op).await?;
-            let Reply::Opened(stream, cipher) = reply else { unexpected("the opening of a session", &reply) };
-            found = Some((stream, cipher));
-        }
-        let (incarnation, cipher) = found.map_or((None, None), |(stream, cipher)| (Some(stream), cipher));
-        let sealed = match incarnation {
-            Some(stream) => encryption::sealer(headers, cipher, &target, stream)?.map(|sealer| sealer.seal(&batch)),
-            None => None,
+        let (stream, cipher, home) = match found {
+            Some(found) => found,
+            None => {
+                let op = Op::OpenSession { target: target.clone(), create: create.clone() };
+                let (reply, home) = caller.store().find(shard, op).await?;
+                let Reply::Opened(stream, cipher) = reply else { unexpected("the opening of a session", &reply) };
+                (stream, cipher, home)
+            }
         };
+        let sealed = encryption::sealer(headers, cipher, &target, stream)?.map(|sealer| sealer.seal(&batch));
         let batch = sealed.transpose()?.unwrap_or_else(|| batch.clone());
         // A sealed batch is for this incarnation and no other; a clear one is for whatever is there.
-        let incarnation = incarnation.filter(|_| cipher.is_some());
-        let target = Target { incarnation, ..target.clone() };
+        let incarnation = cipher.map(|_| stream);
+        let to = (shard, Target { incarnation, ..target.clone() });
+        let (shard, target) = if incarnation.is_some() { home.place(to) } else { to };
         let (fencing_token, create) = (fencing_token.clone(), create.clone());
         let append = Append { target, batch, match_seq_num, fencing_token, create, session: None, origin: None };
-        match caller.store().ask(shard, Op::Append(append)).await {
-            Ok(Reply::Appended(appended)) => return Ok(appended),
-            Ok(Reply::OtherCipher(stream, cipher)) => found = Some((stream, cipher)),
-            Ok(reply) => unexpected("an append", &reply),
+        match caller.store().find(shard, Op::Append(append)).await {
+            Ok((Reply::Appended(appended), _)) => return Ok(appended),
+            Ok((Reply::OtherCipher(stream, cipher), there)) => {
+                found = Some((stream, cipher, if incarnation.is_some() { home } else { there }));
+            }
+            Ok((reply, _)) => unexpected("an append", &reply),
             // The incarnation it was sealed for is gone; another may have its name.
             Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => found = None,
             Err(failure) => return Err(failure.into()),
@@ -302,11 +304,11 @@ pub(crate) async fn resolve(
     not_deleting(&basin)?;
     let create = creates(&basin, opening.access).then(|| stream_spec(&basin, &opening.config));
     let (shard, target) = front.back.router.target(&basin, stream);
-    let reply =
-        front.back.store.by(opening.access).ask(shard, Op::OpenSession { target: target.clone(), create }).await?;
+    let (reply, found) =
+        front.back.store.by(opening.access).find(shard, Op::OpenSession { target: target.clone(), create }).await?;
     let Reply::Opened(incarnation, cipher) = reply else { unexpected("the opening of a session", &reply) };
     let sealer = encryption::sealer(opening.headers, cipher, &target, incarnation)?;
-    Ok(((shard, Target { incarnation: Some(incarnation), ..target }), sealer))
+    Ok((found.place((shard, Target { incarnation: Some(incarnation), ..target })), sealer))
 }
 
 /// What `s2-stream-config` sets for a stream that this request creates.

@@ -82,7 +82,7 @@ mod tests {
         }
         assert!(begun.elapsed() >= Duration::from_millis(150), "one at once and three at 50 ms");
         assert!(
-            crate::metrics::render(&[&metrics], &[], Duration::ZERO)
+            crate::metrics::render(&[&metrics], (&[], &[]), Duration::ZERO)
                 .contains("millrace_limit_waits_total{scope=\"stream\",kind=\"appends\"} 3\n")
         );
     }

@@ -166,15 +166,15 @@ pub(crate) async fn open(
     let clamp = query.clamp || query.wants_nothing();
     let may_follow = query.may_follow() || query.wants_nothing();
     let read = Read { target: target.clone(), create, start, clamp, may_follow, goes_on: false, limits };
-    let first = match caller.store().ask(shard, Op::Read(read)).await {
-        Ok(reply) => read_reply(reply),
+    let (first, found) = match caller.store().find(shard, Op::Read(read)).await {
+        Ok((reply, found)) => (read_reply(reply), found),
         Err(failure) => {
             key_comes_first(caller, headers, (shard, &target), &failure).await?;
             return Err(failure.into());
         }
     };
     let sealer = encryption::sealer(headers, first.cipher, &target, first.stream)?;
-    let target = Target { incarnation: Some(first.stream), ..target };
+    let (shard, target) = found.place((shard, Target { incarnation: Some(first.stream), ..target }));
     Ok(Opened { shard, target, query, limits, sealer, first: (charge, first) })
 }
 

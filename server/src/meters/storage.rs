@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::event::{BasinInfo, Op, Reply, StorageOf};
-use model::{BasinId, Failure, NamePrefix, StreamName};
+use engine::event::{BasinInfo, ClassAsk, Op, Reply, StorageOf};
+use model::{BasinId, Failure, GroupId, NamePrefix, ShardId, StreamName};
 
 use super::keeper::Totals;
 use super::meter::{Key, Meter, Scope, minute_now};
@@ -19,8 +19,8 @@ use crate::store::{By, Store, unexpected};
 /// When a shard is busy or on its way out.
 pub(crate) async fn of_basin(store: By<'_>, router: &Router, basin: BasinId) -> Result<u64, Failure> {
     let mut sum = 0;
-    for shard in router.shards() {
-        sum += total(&stored(store.ask(shard, Op::MeterStorage(StorageOf::Basin(basin))).await?));
+    for part in parts(store, router) {
+        sum += total(&part.stored(store, StorageOf::Basin(basin)).await?);
     }
     Ok(sum)
 }
@@ -62,10 +62,10 @@ pub(crate) async fn record_hours(store: Store, router: Router, totals: Arc<Total
 
 async fn of_basins(store: By<'_>, router: &Router) -> Result<HashMap<BasinId, u64>, Failure> {
     let mut sums = HashMap::new();
-    for shard in router.shards() {
+    for part in parts(store, router) {
         let mut after = BasinId(0);
         loop {
-            let page = stored(store.ask(shard, Op::MeterStorage(StorageOf::BasinsAfter(after))).await?);
+            let page = part.stored(store, StorageOf::BasinsAfter(after)).await?;
             let Some((last, _)) = page.last() else { break };
             after = *last;
             for (basin, bytes) in page {
@@ -74,6 +74,30 @@ async fn of_basins(store: By<'_>, router: &Router) -> Result<HashMap<BasinId, u6
         }
     }
     Ok(sums)
+}
+
+/// Who stores something.
+#[derive(Clone, Copy)]
+enum Part {
+    /// Of this node.
+    Shard(ShardId),
+    /// Wherever it is owned.
+    Class(GroupId),
+}
+
+fn parts<'a>(store: By<'_>, router: &'a Router) -> impl Iterator<Item = Part> + use<'a> {
+    let classes = if store.all_know_classes() { router.classes() } else { &[] };
+    router.shards().map(Part::Shard).chain(classes.iter().map(|(group, _)| Part::Class(*group)))
+}
+
+impl Part {
+    async fn stored(self, store: By<'_>, of: StorageOf) -> Result<Vec<(BasinId, u64)>, Failure> {
+        let reply = match self {
+            Self::Shard(shard) => store.ask(shard, Op::MeterStorage(of)).await,
+            Self::Class(group) => store.ask_class(group, ClassAsk::Storage(of)).await,
+        };
+        reply.map(stored)
+    }
 }
 
 /// What is stored, under the names that basins have now; those without anything say 0.

@@ -122,7 +122,7 @@ impl Asks {
         if !line.is_open() || self.open.borrow().len() >= OPEN_MAX {
             return Sent::Full(op);
         }
-        let (group, changes, is_follow) = (op.group(), changes(&op), matches!(op, Op::Follow(_)));
+        let (group, changes, is_follow) = (op.group(), op.changes(), matches!(op, Op::Follow(_)));
         let origin = self.mark(&mut op);
         let asked = Asked { to, group, sent_us: now_us, changes, origin, is_follow, is_doubtful: false };
         if self.open.borrow().is_empty() {
@@ -137,6 +137,10 @@ impl Asks {
     fn mark(&self, op: &mut Op) -> Option<Origin> {
         let Op::Append(append) = op else { return None };
         let (group, number) = (append.target.group, self.next_number.get());
+        if group.is_of_class() {
+            // No log of this node has it.
+            return None;
+        }
         self.next_number.set(number.wrapping_add(1));
         append.origin = Some(Origin { node: self.me, number, group, term: self.leaders.term(group) });
         append.origin
@@ -209,37 +213,6 @@ fn shifted(times: AppendTimes, shift: impl Fn(u64) -> u64) -> AppendTimes {
         admitted_us: shift(admitted_us),
         submitted_us: shift(submitted_us),
         durable_us: shift(durable_us),
-    }
-}
-
-/// Whether it matters if a request was carried out.
-const fn changes(op: &Op) -> bool {
-    match op {
-        Op::Read(_)
-        | Op::Follow(_)
-        | Op::CancelFollow(_)
-        | Op::OpenSession { .. }
-        | Op::EndSession(_)
-        | Op::CheckTail { .. }
-        | Op::GetStreamConfig { .. }
-        | Op::ListStreams { .. }
-        | Op::MeterStorage(_)
-        | Op::AppliedIndex { .. }
-        | Op::AwaitApplied { .. }
-        | Op::Lead(_)
-        | Op::Recall { .. } => false,
-        Op::Append(_)
-        | Op::CreateStream { .. }
-        | Op::EnsureStream { .. }
-        | Op::ReconfigureStream { .. }
-        | Op::DeleteStream { .. }
-        | Op::Lease { .. }
-        | Op::CreateBasin { .. }
-        | Op::EnsureBasin { .. }
-        | Op::ReconfigureBasin { .. }
-        | Op::DeleteBasin { .. }
-        | Op::IssueToken { .. }
-        | Op::RevokeToken { .. } => true,
     }
 }
 

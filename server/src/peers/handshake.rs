@@ -59,7 +59,7 @@ pub(crate) enum Lane {
 
 /// The versions of `engine::wire` and of its frames that a node speaks. Since 2 messages may be compressed; since 3
 /// appends say which node's they are; since 4 answers say that it is the tier which is away, or that
-/// there are too many streams; since 5 mail may be terse.
+/// there are too many streams; since 5 mail may be terse; since 6 storage classes have shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Protocols {
     min: u16,
@@ -68,7 +68,9 @@ pub(crate) struct Protocols {
 
 impl Protocols {
     /// Those of this program.
-    pub(crate) const OURS: Self = Self { min: 3, max: 5 };
+    pub(crate) const OURS: Self = Self { min: 3, max: 6 };
+    /// The first with [`model::claim`].
+    pub(crate) const CLASSES: u16 = 6;
     /// The first with [`engine::wire::Terse`].
     pub(crate) const TERSE: u16 = 5;
 

@@ -110,6 +110,7 @@ impl Links {
                 Ok((stream, protocol)) => {
                     (pause, told) = (PAUSE_MIN, None);
                     line.connected(true);
+                    line.knows_classes.set(protocol >= Protocols::CLASSES);
                     let terse = (lane == Lane::Mail && protocol >= Protocols::TERSE).then(Terse::default);
                     let ended = carry(stream, line, terse, &heard).await;
                     line.connected(false);

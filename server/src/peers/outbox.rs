@@ -19,6 +19,8 @@ pub(crate) struct Outbox {
     bytes: Cell<usize>,
     /// Whether there is a connection.
     is_up: Cell<bool>,
+    /// Whether the other end knows the shards of storage classes, as far as it has said.
+    pub(crate) knows_classes: Cell<bool>,
     came: Notify,
     left: Notify,
 }
@@ -28,7 +30,16 @@ impl Outbox {
     #[must_use]
     pub(super) fn new(compression: PeerCompression, sent: Arc<Sent>) -> Self {
         let (parcels, came, left) = (RefCell::default(), Notify::new(), Notify::new());
-        Self { compression, sent, parcels, bytes: Cell::new(0), is_up: Cell::new(false), came, left }
+        Self {
+            compression,
+            sent,
+            parcels,
+            bytes: Cell::new(0),
+            is_up: Cell::new(false),
+            knows_classes: Cell::new(true),
+            came,
+            left,
+        }
     }
 
     /// From now on there is a connection, or none: what waited for it is dropped.

@@ -9,14 +9,14 @@ use model::config::StreamReconfiguration;
 use model::token::{On, Operation};
 use model::{Failure, NamePrefix, Position, ResolvedStreamConfig, StreamConfig, StreamName};
 
-use super::{Caller, join_all, request_key};
+use super::{Caller, request_key};
 use crate::access::Access;
 use crate::access::page::{Shown, narrow};
 use crate::router::{Router, not_deleting, stream_spec};
 use crate::store::{By, unexpected};
 
 impl Caller<'_> {
-    /// A page of those in scope, by the names that the caller knows; whether there are more. Asks every shard for its part.
+    /// A page of those in scope, by the names that the caller knows; whether there are more.
     ///
     /// # Errors
     /// As the spec says; so do all others here.
@@ -34,23 +34,14 @@ impl Caller<'_> {
             }
         };
         self.back.catch_up(self.back.router.data_groups()).await?;
-        let mut parts = Vec::new();
-        for shard in self.back.router.shards() {
-            let (prefix, start_after) = (prefix.clone(), start_after.clone());
-            let op = Op::ListStreams { basin_id: basin.id, prefix, start_after, limit };
-            parts.push(Box::pin(self.store().ask(shard, op)));
+        let (mut streams, mut next) = (Vec::new(), Some(start_after));
+        // Claims without a stream leave room for more.
+        while let Some(after) = next.take_if(|_| streams.len() < limit) {
+            let page = self.back.page(self.store(), basin, (&prefix, &after, limit)).await?;
+            streams.extend(page.streams);
+            next = page.next;
         }
-        // They are all sent before the first is awaited.
-        let mut streams = Vec::new();
-        let mut has_more = false;
-        for reply in join_all(parts).await {
-            let reply = reply?;
-            let Reply::Streams(part, more) = reply else { unexpected("a listing", &reply) };
-            streams.extend(part);
-            has_more |= more;
-        }
-        streams.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        has_more |= streams.len() > limit;
+        let mut has_more = next.is_some() || streams.len() > limit;
         streams.truncate(limit);
         if let Some(only) = only {
             // Of names that begin so, the name itself comes first.
@@ -139,7 +130,7 @@ impl Caller<'_> {
     }
 
     fn listed_stream(&self, stream: StreamInfo) -> Option<json::StreamInfo> {
-        let StreamInfo { name, created_at_ms, deleted_at_ms, cipher } = stream;
+        let StreamInfo { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = stream;
         Some(json::StreamInfo { name: self.access.stream_out(name)?, created_at_ms, deleted_at_ms, cipher })
     }
 

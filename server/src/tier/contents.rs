@@ -12,7 +12,7 @@ use engine::shard::TieredGroup;
 use model::GroupId;
 use table::Row;
 use tiering::bucket::{Bucket, Dated};
-use tiering::{Chunk, ChunkId, Failure, Memory, OpenChunk, Sink as _, Source, name, rows_of};
+use tiering::{Chunk, ChunkId, Failure, Memory, OpenChunk, Sink as _, Source, journal, name, rows_of};
 use tokio::task::JoinSet;
 
 /// Refuses a bucket that somebody has written to a moment ago.
@@ -33,7 +33,8 @@ pub(crate) async fn has_been_left(bucket: &Bucket) -> Result<(), String> {
 /// All groups that the tier has.
 pub(crate) async fn load(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, String> {
     let (mut groups, mut count) = (BTreeMap::new(), None);
-    for id in bucket.groups().await.map_err(told)? {
+    // The classes go on from their journals.
+    for id in bucket.groups().await.map_err(told)?.into_iter().filter(|id| !id.is_of_class()) {
         let group = load_group(bucket, id).await?;
         let catalogs = group.catalog.iter().chain(&group.notes);
         count =
@@ -47,7 +48,8 @@ pub(crate) async fn load(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, Strin
     Ok((0..=count).map(GroupId).map(|id| groups.remove(&id).unwrap_or_else(|| empty(id))).collect())
 }
 
-async fn load_group(bucket: &Arc<Bucket>, id: GroupId) -> Result<TieredGroup, String> {
+/// One of them, or that of a storage class.
+pub(super) async fn load_group(bucket: &Arc<Bucket>, id: GroupId) -> Result<TieredGroup, String> {
     let (catalogs, notes) = bucket.catalogs(id).await.map_err(told)?;
     let mut catalog = None;
     for dated in catalogs {
@@ -98,6 +100,21 @@ pub(crate) async fn prove(bucket: &Bucket, group: GroupId, id: ChunkId) -> Resul
         Proved::of(&memory.frames_of((group, &chunk))?).ok_or_else(damaged)?;
     }
     Ok(())
+}
+
+/// The objects that journals of storage classes have in a bucket, with their sizes.
+pub(crate) async fn journals(bucket: &Bucket) -> Result<Vec<(String, u64)>, String> {
+    let classes = [GroupId::STANDARD, GroupId::EXPRESS].into_iter().filter_map(GroupId::class_name);
+    journal::tools::objects(bucket, classes).await.map_err(told)
+}
+
+/// Holds all of them against their checksums. Returns how many are whole, and how many are not.
+pub(crate) async fn prove_journals(bucket: &Bucket) -> Result<(usize, usize), String> {
+    let read = |(name, _): (String, u64)| {
+        let bucket = bucket.clone();
+        async move { journal::tools::prove(&bucket, &name).await }
+    };
+    for_each(journals(bucket).await?, 2 * WHOLE, read).await.map(|(whole, damaged)| (whole.len(), damaged))
 }
 
 /// Does the same for each, so many at a time. What is lost is left out, told and counted.

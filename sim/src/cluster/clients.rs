@@ -320,7 +320,14 @@ impl Cluster {
         let (basin, name) = (basin_name(), format!("s{stream}"));
         let stream = StreamName::try_from(name.as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
-        Target { group, basin_id: self.basin.unwrap_or(BasinId(0)), basin, stream, incarnation: None }
+        Target {
+            group,
+            basin_id: self.basin.unwrap_or(BasinId(0)),
+            basin,
+            stream,
+            incarnation: None,
+            ticket: model::claim::Ticket::default(),
+        }
     }
 
     pub(super) fn token(&mut self, node: usize) -> u64 {

@@ -43,7 +43,14 @@ impl Cluster {
         };
         let stream = StreamName::try_from(format!("x{}", self.rng.below(PASSING)).as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
-        let target = Target { group, basin_id, basin: basin.clone(), stream, incarnation: None };
+        let target = Target {
+            group,
+            basin_id,
+            basin: basin.clone(),
+            stream,
+            incarnation: None,
+            ticket: model::claim::Ticket::default(),
+        };
         match self.rng.below(40) {
             0 => Op::DeleteBasin { basin },
             1..4 => Op::DeleteStream { target },

@@ -123,6 +123,7 @@ impl Pending {
             | Op::AppliedIndex { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
+            | Op::OfClass { .. }
             | Op::Recall { .. } => (None, false),
         };
         let named = target.map(|t| Named { group: t.group, basin: t.basin_id, stream: t.stream.clone() });

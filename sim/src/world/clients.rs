@@ -159,7 +159,14 @@ impl World {
         let info = self.nodes[0].basins.get(basin)?;
         let stream = self.streams[place.stream].clone();
         let group = self.swarm.routes.group(Slot::of(basin, &stream));
-        Some(Target { group, basin_id: info.id, basin: basin.clone(), stream, incarnation: None })
+        Some(Target {
+            group,
+            basin_id: info.id,
+            basin: basin.clone(),
+            stream,
+            incarnation: None,
+            ticket: model::claim::Ticket::default(),
+        })
     }
 
     fn visit(&mut self, client: usize) {

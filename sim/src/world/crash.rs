@@ -273,6 +273,7 @@ pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamTruth) -> T
         basin: model::BasinName::try_from("some-basin").expect("valid"),
         stream: stream.name.clone(),
         incarnation: Some(id),
+        ticket: model::claim::Ticket::default(),
     }
 }
 

@@ -105,6 +105,7 @@ impl World {
             | Reply::Stored(_)
             | Reply::Basin(..)
             | Reply::Applied(_)
+            | Reply::Ticket(_)
             | Reply::Done => self.judge_success(node, token, pending, reply),
         }
     }
@@ -553,6 +554,8 @@ const fn name_of(reply: &Reply) -> &'static str {
         Reply::LeaseLost => "lease lost",
         Reply::Done => "done",
         Reply::Applied(_) => "applied",
+        Reply::Ticket(_) => "ticket",
+        Reply::Failed(Failure::Elsewhere(_)) => "elsewhere",
         Reply::Failed(Failure::Rejected(_)) => "rejected",
         Reply::Failed(Failure::Unavailable(_)) => "unavailable",
         Reply::Failed(Failure::Corrupt(_)) => "corrupt",
@@ -570,7 +573,7 @@ fn numbers_of(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::Lease(lease) => [token, lease.as_ref().map_or(0, |l| l.generation), 0],
         Reply::LeaseHeld(lease) => [token, lease.generation, 0],
         Reply::Applied(index) => [token, *index, 0],
-        Reply::LeaseLost => [token, 0, 0],
+        Reply::LeaseLost | Reply::Ticket(_) => [token, 0, 0],
         Reply::Stream(..) | Reply::StreamConfig(_) | Reply::Basin(..) | Reply::Done | Reply::Failed(_) => [token, 0, 0],
     }
 }

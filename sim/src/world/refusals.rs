@@ -34,6 +34,7 @@ impl World {
         match failure {
             Failure::Rejected(rejected) => self.judge_rejection(node, pending, rejected),
             Failure::Unavailable(unavailable) => self.judge_unavailable(pending, unavailable),
+            Failure::Elsewhere(elsewhere) => broken(Rule::Answered, format!("no class has a shard, yet {elsewhere:?}")),
             Failure::Corrupt(what) => {
                 self.coverage.point(Point::DamageRead);
                 let seat = &self.nodes[node].seats[usize::from(pending.shard.0)];

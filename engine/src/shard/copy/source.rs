@@ -120,6 +120,7 @@ impl Shard {
             basin: BasinName::try_from("of-another-replica").expect("a valid name"),
             stream: stream.name.clone(),
             incarnation: Some(id),
+            ticket: model::claim::Ticket::default(),
         };
         self.peers.copies.last_token += 1;
         let token = self.peers.copies.last_token;

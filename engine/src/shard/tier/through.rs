@@ -1,5 +1,5 @@
-//! The storage classes Standard and Express are written through: whoever appends hears of it when the tier has it, too. So nothing that was
-//! acknowledged is lost, though all disks be.
+//! What is written through: whoever asks hears of it when the tier has it, too. So nothing that was acknowledged is lost, though all disks be. That is
+//! so of the claims of names (`model::claim`), and of streams that had the class Standard or Express before it had a shard: they stay where they are.
 //!
 //! ```text
 //! applied, as anywhere -> its frame and its answer gather -> one object for many of them -> it is there -> answers, in order
@@ -216,7 +216,10 @@ impl ShardConfig {
 
     /// The class of a stream, if it is one that is written through.
     pub(crate) fn writes_through(&self, config: &ResolvedStreamConfig) -> Option<MeteredClass> {
-        let class = self.class_of(config);
+        if self.class().is_some() {
+            return None;
+        }
+        let class = if config.claimed_by().is_some() { MeteredClass::Standard } else { self.class_of(config) };
         let is_here = match class {
             MeteredClass::Native => false,
             MeteredClass::Standard => true,
@@ -286,6 +289,10 @@ impl Shard {
         let is_told = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
         let id = op.stream().filter(|_| self.config.has_tier && is_told);
         let Some(stream) = id.and_then(|id| self.state.groups[at].agreed.catalog.get(id)) else { return Hears::Now };
+        if !creates && stream.config.claimed_by().is_some() {
+            // One that comes back has no stream, and goes again.
+            return Hears::Now;
+        }
         let (id, class) = (stream.id, self.config.writes_through(&stream.config));
         let Some(lead) = &mut self.state.groups[at].lead else {
             return class.map_or(Hears::Now, |_| Hears::Never);

@@ -1,0 +1,344 @@
+//! Runs the shard of a storage class, on a thread of its own: a shard whose log is a journal in buckets (ADR 0031).
+//!
+//! ```text
+//! this node leads group 0 -> the journal is opened, which fences whoever had it -> recovery -> it serves
+//!   -> another node leads, the buckets are away, or the node stops -> all that is open is answered, and nothing is left here
+//! ```
+//! Group 0 only says who tries. That two never both acknowledge is the journal's doing.
+
+mod asked;
+mod life;
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+
+use crossbeam_channel::{Receiver, TryRecvError, bounded};
+use model::{BasinId, GroupId, ShardId, Unavailable};
+
+use self::asked::Asked;
+use self::life::{Life, Said};
+use super::doorbell::sleep_on;
+use super::guard::StopOnPanic;
+use super::journal::{Begin, JournalDesk};
+use super::seat::Seat;
+use crate::event::{ClassAsk, Event, GroupMessage, Now, Op, Reply, Request};
+use crate::shard::{ShardConfig, ShardStats};
+
+/// What the shard of a class is made of, each time that it is.
+#[derive(Debug, Clone)]
+pub(super) struct ClassRoom {
+    pub(super) seat: Seat,
+    pub(super) group: GroupId,
+    pub(super) config: ShardConfig,
+    pub(super) journals: JournalDesk,
+    /// Has a directory for each life, with copies of what the buckets have.
+    pub(super) dir: PathBuf,
+}
+
+/// Starts the thread. It ends when its inbox says so.
+pub(super) fn start(room: ClassRoom) -> std::io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(format!("class-{}", room.name())).spawn(move || {
+        let _guard = StopOnPanic;
+        // What a process has left that was killed.
+        let _ = std::fs::remove_dir_all(&room.dir);
+        Owner::new(room).run();
+    })
+}
+
+impl ClassRoom {
+    fn name(&self) -> &'static str {
+        self.group.class_name().expect("it is the group of a class")
+    }
+
+    /// The term in which this node is to own the class; the same for ever where it is alone.
+    fn term(&self) -> Option<u64> {
+        self.seat.shared.peers.as_ref().map_or(Some(0), |peers| peers.leaders.term_here(GroupId::METADATA))
+    }
+}
+
+/// This node's part in a class.
+struct Owner {
+    room: ClassRoom,
+    /// See [`ClassRoom::term`]: that of `state`.
+    term: Option<u64>,
+    state: State,
+    lives_count: u64,
+    /// Requests that were taken and not dealt with, in order. Bounded by the lanes.
+    waiting: VecDeque<Request>,
+    asked: Asked,
+    /// Basins to be dropped as soon as there is a shard; the last [`DROPS_MAX`]. Who is not answered says it again.
+    drops: VecDeque<BasinId>,
+    shown_us: u64,
+    /// When a failure was logged last.
+    told_us: Option<u64>,
+    /// The first and the last of failures that have followed each other.
+    failed_us: Option<(u64, u64)>,
+}
+
+enum State {
+    /// It is another node's, or it is opened at this time.
+    Closed {
+        until_us: u64,
+    },
+    Opening(Receiver<Result<Option<Box<Life>>, String>>),
+    /// Nobody has ever made a stream of the class: it has no journal, and costs nothing.
+    Unused,
+    Open(Box<Life>),
+}
+
+impl Owner {
+    fn new(room: ClassRoom) -> Self {
+        Self {
+            asked: Asked::new(room.seat.clone()),
+            room,
+            term: None,
+            state: State::Closed { until_us: 0 },
+            lives_count: 0,
+            waiting: VecDeque::new(),
+            drops: VecDeque::new(),
+            shown_us: 0,
+            told_us: None,
+            failed_us: None,
+        }
+    }
+
+    fn run(mut self) {
+        let inbox = Arc::clone(self.room.seat.inbox());
+        while !inbox.stop.load(Ordering::Acquire) {
+            let is_draining = inbox.drain.load(Ordering::Acquire);
+            let term = self.room.term();
+            let now = self.room.seat.shared.clock.now();
+            self.turn(now, term.filter(|_| !is_draining));
+            self.show(now, is_draining);
+            let life = if let State::Open(life) = &self.state { Some(life) } else { None };
+            let bells: Vec<_> = [&inbox.doorbell].into_iter().chain(life.map(|life| life.doorbell())).collect();
+            let has_news = || {
+                let is_opened = matches!(&self.state, State::Opening(opened) if !opened.is_empty());
+                inbox.has_any(is_draining)
+                    || self.room.term() != term
+                    || is_opened
+                    || life.is_some_and(|it| it.has_news())
+            };
+            let now_us = self.room.seat.shared.clock.mono_us();
+            sleep_on(&bells, self.next_us().map(|at_us| at_us.saturating_sub(now_us)), has_news);
+        }
+    }
+
+    /// When there is something to do though nothing come.
+    fn next_us(&self) -> Option<u64> {
+        let late_us = self.waiting.front().map(|first| first.arrived_us + WAIT_US);
+        match &self.state {
+            State::Closed { until_us } => self.term.map(|_| *until_us),
+            State::Opening(_) | State::Unused => late_us,
+            State::Open(life) => life.timer_at_us().into_iter().chain(late_us).min(),
+        }
+    }
+
+    /// Deals with all that has come. `term` is the one in which this node is to own the class now.
+    fn turn(&mut self, now: Now, term: Option<u64>) {
+        let inbox = Arc::clone(self.room.seat.inbox());
+        for lane in &inbox.lanes {
+            self.waiting.extend(std::iter::from_fn(|| lane.take()).take(BURST_REQUESTS_MAX));
+        }
+        while let Some((_, message)) = inbox.messages.pop() {
+            let GroupMessage::DropBasin(basin) = message else { continue };
+            if self.drops.len() == DROPS_MAX {
+                self.drops.pop_front();
+            }
+            self.drops.push_back(basin);
+            if matches!(self.state, State::Unused) {
+                self.tell_metadata(GroupMessage::BasinDropped(basin, self.room.group));
+            }
+        }
+        // Only nodes that are not of this program send any.
+        while inbox.heard.pop().is_some() {}
+        self.hear_opened(now);
+        self.serve(now, term == self.term);
+        // What was accepted is brought to its end first: it is safe, or the journal says that it is not.
+        if term != self.term && !self.asked.is_busy() {
+            self.asked.give_up(&self.why_not_here(), &Unavailable::Unheard);
+            (self.term, self.state) = (term, State::Closed { until_us: 0 });
+        }
+        self.open_in_time(now);
+        self.turn_away(now, term);
+        self.asked.wake_fronts();
+    }
+
+    fn why_not_here(&self) -> Unavailable {
+        if self.room.seat.inbox().drain.load(Ordering::Acquire) {
+            Unavailable::Draining
+        } else {
+            Unavailable::NotLeading
+        }
+    }
+
+    /// Gives the shard what there is for it, and requests if it `is_ours`.
+    fn serve(&mut self, now: Now, is_ours: bool) {
+        let State::Open(life) = &mut self.state else { return };
+        life.hear(now);
+        if is_ours && life.is_ready() {
+            for basin in self.drops.drain(..) {
+                life.step(now, Event::Group { to: self.room.group, message: GroupMessage::DropBasin(basin) });
+            }
+            for request in self.waiting.drain(..).filter_map(|request| self.asked.admit(request)) {
+                life.step(now, Event::Request(request));
+            }
+        }
+        let (said, carried) = life.end_burst(now);
+        for said in said {
+            match said {
+                Said::Reply(to, reply) => self.asked.answer(to, reply),
+                Said::Group(message) => self.tell_metadata(message),
+                Said::Confirmed => self.asked.confirmed(),
+            }
+        }
+        self.asked.end_burst();
+        match (carried, &self.state) {
+            (Err(why), _) => self.fail(now, &why),
+            (Ok(()), State::Open(life)) if self.asked.begin_round() => life.confirm(),
+            (Ok(()), _) => {}
+        }
+    }
+
+    fn tell_metadata(&self, message: GroupMessage) {
+        let inbox = &self.room.seat.shared.inboxes[usize::from(METADATA_SHARD.0)];
+        // If it is full, this is asked for again.
+        let _ = inbox.messages.push((GroupId::METADATA, message));
+        inbox.doorbell.ring();
+    }
+
+    /// Begins to open the journal when that is due.
+    fn open_in_time(&mut self, now: Now) {
+        let is_due = match &self.state {
+            State::Closed { until_us } => self.term.is_some() && now.mono_us >= *until_us,
+            State::Unused => self.waiting.iter().any(|request| needs_shard(&request.op)),
+            State::Opening(_) | State::Open(_) => false,
+        };
+        if !is_due {
+            return;
+        }
+        let wants_ticket = |request: &Request| matches!(request.op, Op::OfClass { ask: ClassAsk::Ticket, .. });
+        let begin = if self.waiting.iter().any(wants_ticket) { Begin::IfMissing } else { Begin::Never };
+        self.lives_count += 1;
+        let (room, dir) = (self.room.clone(), self.room.dir.join(self.lives_count.to_string()));
+        let (done, opened) = bounded(1);
+        // Nobody waits for its end: a bucket may take long, and whoever stops has nothing to lose there.
+        let opening = thread::Builder::new().name("class-opens".to_owned()).spawn(move || {
+            let _guard = StopOnPanic;
+            let _ = done.send(Life::open(&room, dir, begin).map(|life| life.map(Box::new)));
+            room.seat.inbox().doorbell.ring();
+        });
+        match opening {
+            Ok(_) => self.state = State::Opening(opened),
+            Err(error) => self.fail(now, &format!("cannot start a thread: {error}")),
+        }
+    }
+
+    fn hear_opened(&mut self, now: Now) {
+        let State::Opening(opened) = &self.state else { return };
+        match opened.try_recv() {
+            Ok(Ok(Some(mut life))) => {
+                tracing::info!(streams = life.stats().streams_count, "this node has the class {}", self.room.name());
+                life.start(now);
+                (self.state, self.told_us) = (State::Open(life), None);
+            }
+            Ok(Ok(None)) => {
+                self.state = State::Unused;
+                self.drops.iter().for_each(|it| self.tell_metadata(GroupMessage::BasinDropped(*it, self.room.group)));
+                // A name is claimed, so there was a journal: these are other buckets.
+                self.refuse_waiting(|request| request.op.target().is_some(), &Unavailable::TierAway);
+            }
+            Ok(Err(why)) => self.fail(now, &why),
+            Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
+        }
+    }
+
+    /// Answers those who would wait in vain, or need no shard.
+    fn turn_away(&mut self, now: Now, term: Option<u64>) {
+        if term.is_none() {
+            return self.refuse_waiting(|_| true, &self.why_not_here());
+        }
+        match self.state {
+            State::Closed { .. } => self.refuse_waiting(|_| true, &Unavailable::TierAway),
+            State::Unused => {
+                for request in self.waiting.drain(..) {
+                    if let Op::OfClass { ask: ClassAsk::Storage(_), .. } = request.op {
+                        self.asked.reply(request.reply_to, Reply::Stored(Vec::new()));
+                    } else {
+                        self.asked.refuse(request, Unavailable::TierAway);
+                    }
+                }
+            }
+            State::Opening(_) | State::Open(_) => {
+                let late_count = self.waiting.iter().take_while(|it| now.mono_us >= it.arrived_us + WAIT_US).count();
+                for late in self.waiting.drain(..late_count) {
+                    self.asked.refuse(late, Unavailable::TierAway);
+                }
+            }
+        }
+    }
+
+    fn refuse_waiting(&mut self, is_meant: impl Fn(&Request) -> bool, why: &Unavailable) {
+        for request in std::mem::take(&mut self.waiting) {
+            if is_meant(&request) {
+                self.asked.refuse(request, why.clone());
+            } else {
+                self.waiting.push_back(request);
+            }
+        }
+    }
+
+    /// The journal is of no use, for now.
+    fn fail(&mut self, now: Now, why: &str) {
+        if self.room.term() == self.term {
+            if self.told_us.is_none_or(|at_us| now.mono_us >= at_us + TELL_US) {
+                tracing::warn!("streams of the class {} are not served: {why}; it is tried again", self.room.name());
+                self.told_us = Some(now.mono_us);
+            }
+            self.asked.give_up(&Unavailable::TierAway, &Unavailable::TierLate);
+        } else {
+            self.asked.give_up(&Unavailable::NotLeading, &Unavailable::Unheard);
+        }
+        // Each attempt leaves objects, and may read all of the journal.
+        let first_us =
+            self.failed_us.filter(|(_, last_us)| now.mono_us < last_us + WELL_US).map_or(now.mono_us, |it| it.0);
+        self.failed_us = Some((first_us, now.mono_us));
+        let pause_us = ((now.mono_us - first_us) / 16).clamp(RETRY_US_MIN, RETRY_US_MAX);
+        self.state = State::Closed { until_us: now.mono_us + pause_us };
+    }
+
+    fn show(&mut self, now: Now, is_draining: bool) {
+        let stats = match &self.state {
+            // Its timer rings each second, so they get no older than that.
+            State::Open(_) if !is_draining && now.mono_us < self.shown_us + SHOW_US => return,
+            State::Open(life) => life.stats(),
+            State::Closed { .. } | State::Opening(_) | State::Unused => ShardStats::default(),
+        };
+        self.shown_us = now.mono_us;
+        self.room.seat.board().show(stats, is_draining && self.term.is_none());
+    }
+}
+
+/// Whether a class that has no journal cannot answer it.
+const fn needs_shard(op: &Op) -> bool {
+    op.target().is_some() || matches!(op, Op::OfClass { ask: ClassAsk::Ticket, .. })
+}
+
+/// The shard that has group 0.
+const METADATA_SHARD: ShardId = ShardId(0);
+/// Of each lane in one burst.
+const BURST_REQUESTS_MAX: usize = 1024;
+const DROPS_MAX: usize = 1024;
+/// So long a request waits for the journal to be opened.
+const WAIT_US: u64 = 10_000_000;
+/// Pause after a failure, the longer the longer that lasts. Meanwhile requests are refused at once.
+const RETRY_US_MIN: u64 = 1_000_000;
+const RETRY_US_MAX: u64 = 30_000_000;
+/// After so long without a failure the next one is a first.
+const WELL_US: u64 = 120_000_000;
+/// How often a failure is logged that lasts.
+const TELL_US: u64 = 10_000_000;
+const SHOW_US: u64 = 50_000;

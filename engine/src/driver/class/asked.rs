@@ -1,0 +1,177 @@
+//! Requests that the shard of a class has, and their answers. The shard may end at any moment; each is answered once all the same.
+//!
+//! Beside other nodes an answer waits until the journal has confirmed that this node still owns the class, as those of other groups wait for a
+//! quorum (`shard/barrier.rs`): another may have taken it over, and have served since. What is true anyway does not wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{Failure, Unavailable};
+
+use crate::driver::mailbox::Answer;
+use crate::driver::seat::Seat;
+use crate::event::{Op, Reply, ReplyTo, Request, SessionId};
+
+/// Of all fronts.
+pub(super) struct Asked {
+    seat: Seat,
+    /// Those that the shard has not answered.
+    open: BTreeMap<ReplyTo, Open>,
+    /// Those of them that may change something.
+    changes_count: usize,
+    /// Sessions of which an input has failed, in whatever life of the shard; each is removed by its front.
+    poisoned: BTreeSet<SessionId>,
+    /// Answers that wait for the round that is under way, and those that wait for the next.
+    confirming: Option<Vec<(ReplyTo, Reply, Open)>>,
+    held: Vec<(ReplyTo, Reply, Open)>,
+    /// Follows that were cancelled in this burst, to be confirmed behind its answers.
+    cancelled: Vec<ReplyTo>,
+    /// By front.
+    is_answered: Vec<bool>,
+}
+
+#[derive(Clone, Copy)]
+struct Open {
+    changes: bool,
+    /// It goes on where an earlier answer has ended: records that are there stay true.
+    goes_on: bool,
+    session: Option<SessionId>,
+}
+
+impl Open {
+    const fn of(op: &Op) -> Self {
+        let goes_on = matches!(op, Op::Follow(_)) || matches!(op, Op::Read(read) if read.goes_on);
+        let session = if let Op::Append(append) = op { append.session } else { None };
+        Self { changes: op.changes(), goes_on, session }
+    }
+}
+
+impl Asked {
+    pub(super) fn new(seat: Seat) -> Self {
+        Self {
+            is_answered: vec![false; seat.shared.fronts.len()],
+            seat,
+            open: BTreeMap::new(),
+            changes_count: 0,
+            poisoned: BTreeSet::new(),
+            confirming: None,
+            held: Vec::new(),
+            cancelled: Vec::new(),
+        }
+    }
+
+    /// Whether something is under way that may change a stream, or an answer waits.
+    pub(super) const fn is_busy(&self) -> bool {
+        self.changes_count > 0 || self.confirming.is_some()
+    }
+
+    /// Takes a request, and gives it back if it is for the shard.
+    pub(super) fn admit(&mut self, request: Request) -> Option<Request> {
+        if self.end_unanswered(&request) {
+            return Some(request);
+        }
+        let open = Open::of(&request.op);
+        if open.session.is_some_and(|session| self.poisoned.contains(&session)) {
+            self.reply(request.reply_to, Reply::Failed(Unavailable::SessionPoisoned.into()));
+            return None;
+        }
+        self.changes_count += usize::from(open.changes);
+        self.open.insert(request.reply_to, open);
+        Some(request)
+    }
+
+    /// Answers a request that no shard gets.
+    pub(super) fn refuse(&mut self, request: Request, why: Unavailable) {
+        if !self.end_unanswered(&request) {
+            self.poisoned.extend(Open::of(&request.op).session);
+            self.reply(request.reply_to, Reply::Failed(why.into()));
+        }
+        self.end_burst();
+    }
+
+    /// Whether it is one that gets no answer.
+    fn end_unanswered(&mut self, request: &Request) -> bool {
+        if let Op::CancelFollow(token) = request.op {
+            let follow = ReplyTo { token, ..request.reply_to };
+            self.open.remove(&follow);
+            self.cancelled.push(follow);
+        } else if let Op::EndSession(session) = request.op {
+            self.poisoned.remove(&session);
+            // Nothing more of it comes, and nobody would remove it again.
+            if self.changes_count > 0 {
+                self.open
+                    .values_mut()
+                    .filter(|open| open.session == Some(session))
+                    .for_each(|open| open.session = None);
+            }
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// The shard has answered.
+    pub(super) fn answer(&mut self, to: ReplyTo, reply: Reply) {
+        // Otherwise it is a follow that was cancelled.
+        let Some(open) = self.open.remove(&to) else { return };
+        self.changes_count -= usize::from(open.changes);
+        let is_appended = matches!(reply, Reply::Appended(_));
+        if !is_appended {
+            self.poisoned.extend(open.session);
+        }
+        let is_true_anyway = is_appended || open.goes_on || matches!(reply, Reply::Failed(Failure::Unavailable(_)));
+        if is_true_anyway || self.seat.shared.peers.is_none() {
+            self.reply(to, reply);
+        } else {
+            self.held.push((to, reply, open));
+        }
+    }
+
+    /// Whether the journal has to be asked now. One round at a time: answers gather meanwhile, and share the next.
+    pub(super) fn begin_round(&mut self) -> bool {
+        let begins = self.confirming.is_none() && !self.held.is_empty();
+        if begins {
+            self.confirming = Some(std::mem::take(&mut self.held));
+        }
+        begins
+    }
+
+    /// The journal was this node's when the round was begun.
+    pub(super) fn confirmed(&mut self) {
+        self.confirming.take().into_iter().flatten().for_each(|(to, reply, _)| self.reply(to, reply));
+    }
+
+    /// The shard is gone. Those who have changed nothing hear `why`, the others `unknown`.
+    pub(super) fn give_up(&mut self, why: &Unavailable, unknown: &Unavailable) {
+        let unconfirmed = self.confirming.take().into_iter().flatten().chain(std::mem::take(&mut self.held));
+        let open = std::mem::take(&mut self.open);
+        self.poisoned.extend(open.values().filter_map(|open| open.session));
+        self.changes_count = 0;
+        for (to, open) in unconfirmed.map(|(to, _, open)| (to, open)).chain(open) {
+            self.reply(to, Reply::Failed(if open.changes { unknown } else { why }.clone().into()));
+        }
+    }
+
+    /// All answers of a burst are given.
+    pub(super) fn end_burst(&mut self) {
+        for ReplyTo { front, token } in std::mem::take(&mut self.cancelled) {
+            self.put(front, Answer::FollowOver(token));
+        }
+    }
+
+    pub(super) fn reply(&mut self, ReplyTo { front, token }: ReplyTo, reply: Reply) {
+        self.put(front, Answer::Reply(token, reply));
+    }
+
+    fn put(&mut self, front: u16, answer: Answer) {
+        self.seat.inbox().lanes[usize::from(front)].put(answer);
+        self.is_answered[usize::from(front)] = true;
+    }
+
+    pub(super) fn wake_fronts(&mut self) {
+        for (front, is_answered) in self.seat.shared.fronts.iter().zip(&mut self.is_answered) {
+            if std::mem::take(is_answered) {
+                front.ring();
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Both ends of a claim (`model::claim`): the group of a name sends requests on to a class, and the shard of a class creates streams for its tickets.
+//!
+//! Beside that the shard of a class is a shard like any: one group, one voter. Its driver keeps its log in buckets (`driver/class.rs`).
+
+use std::collections::BTreeSet;
+
+use model::claim::{Claim, Elsewhere, Ticket as ClaimTicket};
+use model::config::ResolvedStreamConfig;
+use model::{GroupId, Rejected, Unavailable};
+
+use crate::event::{ClassAsk, Effects, Reply, ReplyTo, StreamSpec, Target};
+use crate::shard::append::{Place, Refusal};
+use crate::shard::group::Ticket;
+use crate::shard::{Shard, ShardConfig, work};
+
+/// What the shard of a class has given out. They end with its owner, so none is stored.
+#[derive(Debug, Default)]
+pub(crate) struct Tickets {
+    given_count: u64,
+    /// For which a stream may still be created.
+    open: BTreeSet<ClaimTicket>,
+}
+
+impl ShardConfig {
+    /// The group of the class, if this is the shard of one.
+    pub(crate) fn class(&self) -> Option<GroupId> {
+        self.routes.data_groups().first().copied().filter(|group| group.is_of_class())
+    }
+
+    /// The group of the class that a new stream of this configuration belongs to, if that has one.
+    fn home_of(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
+        GroupId::of_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
+    }
+}
+
+impl Shard {
+    /// What a name has led to, unless another group has to be asked.
+    pub(crate) fn unless_elsewhere(&self, target: &Target, found: Option<Place>) -> Result<Option<Place>, Refusal> {
+        if target.group.is_of_class() {
+            if target.ticket.term() > self.state.groups[0].replica.term() {
+                // Another node has taken the class over.
+                return Err((Unavailable::NotLeading.into(), Ticket::AT_ONCE));
+            }
+            let may_come = || self.tickets.open.contains(&target.ticket);
+            return if found.is_some() || may_come() { Ok(found) } else { Err(vacant()) };
+        }
+        let Some(place) = found else { return Ok(None) };
+        let row = self.stream(place).agreed;
+        let Some(group) = row.config.claimed_by() else { return Ok(found) };
+        let claim = Claim { group, row: row.id, ticket: ClaimTicket(row.request_key.unwrap_or(0)) };
+        Err((Elsewhere::Claimed(claim).into(), self.ticket(place)))
+    }
+
+    /// Refuses to create a stream that belongs elsewhere. At a class that spends the ticket, either way.
+    pub(crate) fn take_in(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), Refusal> {
+        let home = self.config.home_of(&spec.config);
+        if !target.group.is_of_class() {
+            return home.map_or(Ok(()), |group| Err((Elsewhere::Unclaimed(group).into(), Ticket::AT_ONCE)));
+        }
+        if self.spend_ticket(target) && home == Some(target.group) { Ok(()) } else { Err(vacant()) }
+    }
+
+    /// No stream is created for the ticket of this request from now on. Whether one could have been.
+    pub(crate) fn spend_ticket(&mut self, target: &Target) -> bool {
+        self.tickets.open.remove(&target.ticket)
+    }
+
+    /// Refuses a configuration that would take a stream out of a class with a shard of its own, or into one.
+    pub(crate) fn keeps_class(&self, place: Place, new: &ResolvedStreamConfig) -> Result<(), Refusal> {
+        let stays = self.config.class_of(self.stream(place).config()) == self.config.class_of(new);
+        if stays || (self.config.class().is_none() && self.config.home_of(new).is_none()) {
+            return Ok(());
+        }
+        let why = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the records into it \
+                   (`s2 read` piped into `s2 append`)";
+        Err((Rejected::Invalid(why.to_owned()).into(), self.ticket(place)))
+    }
+
+    /// Answers what only a class is asked.
+    pub(crate) fn ask_class(&mut self, to: ReplyTo, ask: ClassAsk, effects: &mut Effects) {
+        let group = &self.state.groups[0];
+        match ask {
+            ClassAsk::Ticket => {
+                let Tickets { given_count, open } = &mut self.tickets;
+                let ticket = ClaimTicket(ClaimTicket::first(group.replica.term()).0 + *given_count);
+                *given_count += 1;
+                open.insert(ticket);
+                if open.len() > OPEN_MAX {
+                    open.pop_first();
+                }
+                effects.reply(to, Reply::Ticket(ticket));
+            }
+            ClassAsk::Streams { basin_id, names } => {
+                self.work.add((1 + names.len() as u64) * work::LISTED);
+                let catalog = &group.agreed.catalog;
+                let found = names.iter().filter_map(|name| catalog.get(catalog.find(basin_id, name)?));
+                effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
+            }
+            ClassAsk::Storage(of) => self.meter_storage(to, of, effects),
+        }
+    }
+}
+
+fn vacant() -> Refusal {
+    (Elsewhere::Vacant.into(), Ticket::AT_ONCE)
+}
+
+/// With more tickets than this the oldest is spent: whoever has it gets another.
+const OPEN_MAX: usize = 1 << 16;

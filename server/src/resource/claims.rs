@@ -1,0 +1,131 @@
+//! Claims of names (`model::claim`) among the streams of a basin: listings show the streams that they stand for, and those without one are let go of.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use engine::event::{BasinInfo, ClassAsk, Op, Reply, StreamInfo};
+use model::{Failure, GroupId, NamePrefix, StreamName};
+
+use super::{Back, join_all};
+use crate::access::Access;
+use crate::store::{By, unexpected};
+
+/// A page of a basin's streams, in order.
+#[derive(Debug, Default)]
+pub(super) struct Page {
+    pub(super) streams: Vec<StreamInfo>,
+    /// Claims on it for which there is no stream.
+    pub(super) vacant: Vec<StreamName>,
+    /// Where the next one begins, if there is more.
+    pub(super) next: Option<NamePrefix>,
+}
+
+impl Back {
+    /// At most `limit` names, as this node knows them. Asks every shard for its part, and classes for what they have claimed of that.
+    pub(super) async fn page(
+        &self,
+        store: By<'_>,
+        basin: &BasinInfo,
+        (prefix, start_after, limit): (&NamePrefix, &NamePrefix, usize),
+    ) -> Result<Page, Failure> {
+        let part = |shard| {
+            let (prefix, start_after) = (prefix.clone(), start_after.clone());
+            Box::pin(store.ask(shard, Op::ListStreams { basin_id: basin.id, prefix, start_after, limit }))
+        };
+        let (mut rows, mut has_more) = (Vec::new(), false);
+        // They are all sent before the first is awaited.
+        for reply in join_all(self.router.shards().map(part).collect()).await {
+            let reply = reply?;
+            let Reply::Streams(part, more) = reply else { unexpected("a listing", &reply) };
+            rows.extend(part);
+            has_more |= more;
+        }
+        rows.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        has_more |= rows.len() > limit;
+        rows.truncate(limit);
+        let behind = |last: &StreamInfo| NamePrefix::of_stream(last.name.as_str()).expect("a name is a prefix");
+        let mut page = Page { next: rows.last().filter(|_| has_more).map(behind), ..Page::default() };
+        let mut claimed = self.claimed(store, basin, &rows).await;
+        for row in rows {
+            // Of a class that does not answer, the claim is the best that there is.
+            match row.claimed_by.and_then(|group| claimed.get_mut(&group)).map(|streams| streams.remove(&row.name)) {
+                None => page.streams.push(row),
+                Some(Some(stream)) => page.streams.push(stream),
+                Some(None) => page.vacant.extend(row.deleted_at_ms.is_none().then_some(row.name)),
+            }
+        }
+        Ok(page)
+    }
+
+    /// The streams that claims stand for, of each class that answers.
+    async fn claimed(
+        &self,
+        store: By<'_>,
+        basin: &BasinInfo,
+        rows: &[StreamInfo],
+    ) -> BTreeMap<GroupId, BTreeMap<StreamName, StreamInfo>> {
+        let mut claimed = BTreeMap::new();
+        for (group, _) in self.store.classes() {
+            let names = rows.iter().filter(|row| row.claimed_by == Some(*group)).map(|row| row.name.clone());
+            let names: Vec<_> = names.collect();
+            if names.is_empty() {
+                continue;
+            }
+            let asked = store.ask_class(*group, ClassAsk::Streams { basin_id: basin.id, names });
+            if let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, asked).await {
+                claimed.insert(*group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect());
+            }
+        }
+        claimed
+    }
+
+    /// Lets go of claims without a stream, now and then, where `owns_class` says so: nobody else does when a stream is deleted for being empty, and
+    /// its name is never asked for again.
+    pub(crate) async fn sweep_claims(&self, owns_class: impl Fn() -> bool) {
+        let mut took = Duration::ZERO;
+        loop {
+            tokio::time::sleep(SWEEP_PAUSE + 10 * took).await;
+            let begun = Instant::now();
+            let (mut after, mut has_more) = (NamePrefix::empty(), owns_class());
+            while has_more {
+                let basins;
+                (basins, has_more) = self.router.basins().list(&NamePrefix::empty(), &after, PAGE_NAMES);
+                for basin in basins {
+                    if let Err(failure) = self.sweep_basin(&basin).await {
+                        tracing::debug!("claims of names cannot be looked through, will try again: {failure}");
+                    }
+                    after = NamePrefix::of_basin(basin.name.as_str()).expect("a name is a prefix");
+                }
+            }
+            took = begun.elapsed();
+        }
+    }
+
+    async fn sweep_basin(&self, basin: &BasinInfo) -> Result<(), Failure> {
+        let store = self.store.by(&Access::OURS);
+        let mut next = Some(NamePrefix::empty());
+        while let Some(after) = next {
+            let page = self.page(store, basin, (&NamePrefix::empty(), &after, PAGE_NAMES)).await?;
+            // Whoever asks for such a stream does what is to be done.
+            let ask = |name: &StreamName| {
+                let (shard, target) = self.router.target(basin, name.clone());
+                Box::pin(store.ask(shard, Op::GetStreamConfig { target }))
+            };
+            for names in page.vacant.chunks(RELEASES_MAX) {
+                join_all(names.iter().map(ask).collect()).await;
+            }
+            next = page.next;
+            tokio::time::sleep(PAGE_PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+/// So long a listing waits for a class.
+const CLASS_TIME_MAX: Duration = Duration::from_secs(2);
+/// Between two sweeps, and ten times what the last one took: that is some minutes for ten million streams.
+const SWEEP_PAUSE: Duration = Duration::from_secs(15);
+const PAGE_NAMES: usize = 500;
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
+/// At a time.
+const RELEASES_MAX: usize = 64;

@@ -1,0 +1,141 @@
+//! The journals of the storage classes: gathers what their shards have done to files, and commits it, so often as objects are worth their price.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::driver::{self, Begin, Done, FileChange};
+use model::GroupId;
+use tiering::Failure;
+use tiering::bucket::Bucket;
+use tiering::journal::{Journal, Place, Uploaded};
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::Room;
+use crate::peers::identity::random;
+
+/// Where the journal of each class is, by its group.
+pub(super) fn places(tier: &Bucket, express: &[Bucket]) -> BTreeMap<GroupId, Arc<Place>> {
+    let zones = [(GroupId::STANDARD, vec![tier.clone()]), (GroupId::EXPRESS, express.to_vec())];
+    let place =
+        |(group, zones): (GroupId, _)| Some((group, Arc::new(Place::new(group.class_name()?, zones, tier.clone()))));
+    zones.into_iter().filter(|(_, zones)| !zones.is_empty()).filter_map(place).collect()
+}
+
+impl Room {
+    /// See [`driver::JournalDesk`].
+    pub(super) fn open_journal(
+        self: &Arc<Self>,
+        runtime: &Runtime,
+        (group, begin): (GroupId, Begin),
+        dir: &dyn Fn() -> Result<PathBuf, String>,
+    ) -> Result<Option<driver::Journal>, String> {
+        let place = Arc::clone(&self.journals[&group]);
+        if begin == Begin::Never && !runtime.block_on(place.is_begun()).map_err(|failure| failure.to_string())? {
+            return Ok(None);
+        }
+        let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
+        let dir = dir()?;
+        let opening = async {
+            // Whoever has lost the tier to a restored server must not fence that one out.
+            self.claim.check(self.shelf.bucket()).await?;
+            Journal::open(place, &dir, nonce).await
+        };
+        let journal = runtime.block_on(self.storing(opening)).map_err(|failure| failure.to_string())?;
+        self.claim.use_it();
+        // As many as the shard has under way.
+        let (give, given) = unbounded_channel();
+        let pause = if group == GroupId::EXPRESS { EXPRESS_PAUSE } else { STANDARD_PAUSE };
+        let keeper =
+            Keeper { room: Arc::clone(self), journal, uploads: JoinSet::new(), waiting: Vec::new(), has_news: false };
+        drop(runtime.spawn(keeper.keep(given, pause)));
+        // When the keeper has ended, the shard has heard why.
+        Ok(Some(driver::Journal::new(move |changes, done| drop(give.send((changes, done))))))
+    }
+}
+
+/// Has a journal, until its shard ends or something fails.
+struct Keeper {
+    room: Arc<Room>,
+    journal: Journal,
+    uploads: JoinSet<(String, Result<Uploaded, Failure>, Done)>,
+    /// For the next round.
+    waiting: Vec<Done>,
+    /// That has something to commit. Otherwise it only confirms.
+    has_news: bool,
+}
+
+impl Keeper {
+    async fn keep(mut self, mut given: UnboundedReceiver<(Vec<FileChange>, Done)>, pause: Duration) {
+        let mut next = Instant::now();
+        loop {
+            tokio::select! {
+                taken = given.recv() => match taken {
+                    Some((changes, done)) => self.take(changes, done),
+                    None => return,
+                },
+                Some(Ok((name, uploaded, done))) = self.uploads.join_next() => match uploaded {
+                    Ok(uploaded) => {
+                        self.journal.put(name, uploaded);
+                        self.has_news = true;
+                        self.waiting.push(done);
+                    }
+                    Err(failure) => return done(Err(failure.to_string())),
+                },
+                () = tokio::time::sleep_until(next), if self.has_news => {}
+            }
+            while let Ok((changes, done)) = given.try_recv() {
+                self.take(changes, done);
+            }
+            if self.waiting.is_empty() || (self.has_news && Instant::now() < next) {
+                continue;
+            }
+            let ended = if std::mem::take(&mut self.has_news) {
+                next = Instant::now() + pause;
+                self.room.storing(self.journal.commit()).await
+            } else {
+                self.journal.confirm().await
+            };
+            let ended = ended.map_err(|failure| failure.to_string());
+            self.waiting.drain(..).for_each(|done| done(ended.clone()));
+            if ended.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn take(&mut self, changes: Vec<FileChange>, done: Done) {
+        for change in changes {
+            if let Some(path) = apply(&mut self.journal, change) {
+                let (name, upload) = (name_of(&path), self.journal.upload(path));
+                self.uploads.spawn(async move { (name, upload.await, done) });
+                return;
+            }
+            self.has_news = true;
+        }
+        self.waiting.push(done);
+    }
+}
+
+/// Tells a journal of a change. Returns a file that has to be uploaded first instead.
+pub(super) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf> {
+    match change {
+        FileChange::Make { path, bytes, head } => journal.make(name_of(&path), bytes, &head),
+        FileChange::Write { path, offset, bytes } => journal.write(name_of(&path), offset, bytes),
+        FileChange::Remove(path) => journal.remove(&name_of(&path)),
+        FileChange::Put(path) => return Some(path),
+    }
+    None
+}
+
+pub(super) fn name_of(path: &Path) -> String {
+    path.file_name().expect("it is a file").to_string_lossy().into_owned()
+}
+
+/// From one object to the next at least: 20 a second. Express pays for being early.
+const STANDARD_PAUSE: Duration = Duration::from_millis(50);
+const EXPRESS_PAUSE: Duration = Duration::from_millis(5);

@@ -1,0 +1,58 @@
+//! `millrace tier rebuild`: a storage class whose journal is lost or damaged gets another, of what the tier has of its streams.
+
+use std::sync::Arc;
+
+use engine::driver::{FileChange, count, restore_class};
+use engine::shard::RestoredStream;
+use model::GroupId;
+use tiering::Failure;
+use tiering::bucket::Bucket;
+use tiering::journal::Journal;
+
+use super::contents::{load_group, told};
+use super::journal::{apply, name_of, places};
+use crate::peers::identity::random;
+
+/// Returns what to tell the operator. Each stream leaves out `skipped` numbers.
+pub(crate) async fn rebuild(
+    tier: &Arc<Bucket>,
+    express: &[Bucket],
+    group: GroupId,
+    skipped: u32,
+) -> Result<String, String> {
+    let place = places(tier, express).remove(&group).ok_or("the class Express needs its buckets: say --express")?;
+    if !place.is_begun().await.map_err(told)? {
+        return Err("no stream of this class was ever made here".to_owned());
+    }
+    let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
+    let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
+    let stored = async {
+        let (changes, streams) = restore_class(load_group(tier, group).await?, &dir, skipped)?;
+        let mut journal = Journal::anew(place, nonce).await.map_err(told)?;
+        store(&mut journal, changes).await.map_err(told).map(|()| streams)
+    };
+    let streams = stored.await;
+    // Nothing is in it that the buckets do not have.
+    let _ = std::fs::remove_dir_all(&dir);
+    Ok(report(&streams?))
+}
+
+async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Failure> {
+    for change in changes {
+        if let Some(path) = apply(journal, change) {
+            let (name, uploaded) = (name_of(&path), journal.upload(path).await?);
+            journal.put(name, uploaded);
+        }
+    }
+    journal.commit().await
+}
+
+fn report(streams: &[RestoredStream]) -> String {
+    let lines = streams.iter().map(|RestoredStream { name, tail, lost, .. }| match lost {
+        0 => format!("  {name} ends at {}\n", tail.seq_num),
+        _ => format!("  {name} ends at {}, and lacks {} before that\n", tail.seq_num, count(*lost, "record")),
+    });
+    let all = count(streams.len() as u64, "stream");
+    format!("the class has a new journal with {all}; what was acknowledged beyond their ends is lost\n")
+        + &lines.collect::<String>()
+}
