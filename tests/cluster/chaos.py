@@ -46,11 +46,14 @@ def main():
     parser.add_argument("--driver", default="auto")
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--deeds", nargs="+", default=[], help="only these, by turns: kill, cut, slow, stall, pause, stop")
+    parser.add_argument("--storage-class", choices=["standard", "express"], help="of all streams, with directories for buckets")
     parser.add_argument("--keep", action="store_true", help="keep the directories of a run that passed")
     options = parser.parse_args()
 
     folder = pathlib.Path(tempfile.mkdtemp(prefix="millrace-cluster-"))
-    run = Run(Cluster(folder, options.driver, ARGUMENTS, options.nodes), random.Random(options.seed))
+    zones = ",".join(f"file:{folder}/zone-{n}" for n in range(3))
+    buckets = ["--tier", f"file:{folder}/tier", "--tier-express", zones, "--tier-flush-secs", "1", "--storage-class", options.storage_class]
+    run = Run(Cluster(folder, options.driver, ARGUMENTS + (buckets if options.storage_class else []), options.nodes), random.Random(options.seed))
     if os.environ.get("MILLRACE_FAULTS_BIN"):
         DEEDS[1:1] = FAULTS
         for node in run.cluster.nodes:

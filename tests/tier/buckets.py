@@ -105,16 +105,18 @@ class Storm:
         self.behind, self.rng = s3.port, random.Random(1)
         # What all requests get instead, for as long as it is set.
         self.always = None
+        # What the paths of the others have that get any.
+        self.about = "chunk"
         self.seen, self.garbled = collections.Counter(), set()
 
     def fault(self, method, path, size):
-        """Each comes early, and then one in eight requests about chunks has any."""
+        """Each comes early, and then one in eight requests that it is about has any."""
         faults = {"PUT": ["500", "503", "409", "unheard"], "GET": ["500", "503", "slow", "truncated"]}.get(method, ["503"])
         # A second answer that is damaged is believed: of each chunk only one page is.
         if method == "GET" and size > 300_000 and path not in self.garbled:
             faults.append("garbled")
         new = [fault for fault in faults if not self.seen[method, fault]]
-        has_fault = "chunk" in path and self.rng.random() < (1 / 2 if new else 1 / 8)
+        has_fault = self.about in path and self.rng.random() < (1 / 2 if new else 1 / 8)
         fault = self.always or (self.rng.choice(new or faults) if has_fault else None)
         self.seen[method, fault] += 1
         self.garbled.update([path] if fault == "garbled" else [])

@@ -1,0 +1,279 @@
+"""Standard and Express on real servers: shards whose log is in buckets, which go from node to node."""
+
+import concurrent.futures
+import http.client
+import itertools
+import shutil
+import signal
+import subprocess
+import threading
+import time
+
+import pytest
+
+import millrace_process
+import raw_http
+from buckets import BUCKET, S3, Storm, wait_for
+from millrace_cluster import Cluster
+from millrace_process import Millrace
+from test_tier import DRIVER, SMALL, again, append, check
+
+CLASSES = ["standard", "express"]
+
+
+def buckets(folder):
+    return ["--tier", f"file:{folder}/bucket", "--tier-express", ",".join(f"file:{folder}/zone-{n}" for n in range(3))]
+
+
+@pytest.fixture
+def server(tmp_path):
+    with Millrace(tmp_path / "data", DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as server:
+        yield server
+
+
+def basin_of(server, storage_class, **config):
+    return raw_http.Account(server.target).create_basin({"default_stream_config": {"storage_class": storage_class}, **config})
+
+
+def names(basin, query=""):
+    page = basin.send("GET", "/streams" + query).json()
+    return [stream["name"] for stream in page["streams"]], page["has_more"]
+
+
+def metric(server, name, shard):
+    """0 where this node does not have the shard."""
+    start = f'millrace_shard_{name}{{shard="{shard}"}} '
+    page = raw_http.request(server.target, "GET", "/metrics").body.decode()
+    return sum(float(line.removeprefix(start)) for line in page.splitlines() if line.startswith(start))
+
+
+def bodies(stream):
+    """All of them. A class that is being taken over is waited for."""
+    found, deadline = [], time.monotonic() + 60
+    while (answer := stream.read(seq_num=len(found))).status != 416:
+        assert answer.status == 200 or (answer.status == 502 and time.monotonic() < deadline), answer
+        found += [record["body"] for record in answer.json().get("records", [])]
+    return found
+
+
+class Writers:
+    """Append to one stream through these nodes, each record once, and remember what they were told."""
+
+    def __init__(self, stream, nodes):
+        self.acknowledged, self.refused, self.errors, self.is_over = [], set(), [], threading.Event()
+        self.threads = [threading.Thread(target=self.write, args=(stream, node, n)) for n, node in enumerate(nodes)]
+        for thread in self.threads:
+            thread.start()
+
+    def write(self, stream, node, writer):
+        for count in itertools.count():
+            if self.is_over.is_set():
+                return
+            body = f"{writer} {count}"
+            try:
+                answer = again(stream, node).append(body)
+            except (OSError, http.client.HTTPException):
+                time.sleep(0.05)
+                continue
+            if answer.status == 200:
+                self.acknowledged.append((answer.json()["start"]["seq_num"], body))
+            elif answer.status == 502:
+                self.refused.add(body)
+                time.sleep(0.05)
+            elif answer.status != 503:
+                self.errors.append(answer)
+
+    def go_on(self):
+        count = len(self.acknowledged) + 10
+        wait_for("appends are acknowledged", 60, lambda: len(self.acknowledged) >= count)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.is_over.set()
+        for thread in self.threads:
+            thread.join()
+
+    def prove(self, stream):
+        found = bodies(stream)
+        assert not self.errors and len(set(found)) == len(found) and not self.refused & set(found), self.errors
+        assert [(seq_num, body) for seq_num, body in self.acknowledged if found[seq_num : seq_num + 1] != [body]] == []
+
+
+@pytest.mark.parametrize("storage_class", CLASSES)
+def test_a_class_needs_no_log_on_any_disk(server, tmp_path, storage_class):
+    assert not (tmp_path / "bucket" / "journal").exists(), "a class that nobody uses has nothing"
+    stream, count = basin_of(server, storage_class).create_stream(), 300
+    for start in (0, count // 2):
+        append(stream, range(start, start + count // 2))
+        assert metric(server, "extent_bytes_total", 0) < 1 << 20 and metric(server, "extent_bytes_total", storage_class) > 100 << 20
+        assert server.resident_bytes() < millrace_process.memory_bound(server)
+        server.kill()
+        shutil.rmtree(tmp_path / "data" / f"{storage_class}.tmp")
+        stream = again(stream, server.start())
+    check(stream, 0, count)
+    assert metric(server, "tier_reads_total", storage_class) > 0, "its log holds less than that"
+    end = int(time.time()) + 30
+    for of in (stream.basin.name, f"{stream.basin.name}/{stream.name}"):
+        stored = stream.basin.send("GET", f"/metrics/{of}?set=storage&start={end - 3600}&end={end}")
+        assert stored.status == 200 and max(value for _, value in stored.json()["values"][0]["gauge"]["values"]) > 250_000_000, stored
+    # A journal has what the log has, and no more.
+    in_journal = lambda: sum(path.stat().st_size for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*"))
+    assert in_journal() < 16 * (16 << 20)
+    assert stream.basin.send("DELETE", f"/basins/{stream.basin.name}").status == 202
+    wait_for("its basin takes it along", 30, lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0)
+    wait_for("the basin is gone", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
+
+
+def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server):
+    basin = basin_of(server, "native")
+    classes = ["native", *CLASSES] * 3
+    with concurrent.futures.ThreadPoolExecutor(len(classes)) as pool:
+        for round_ in range(6):
+            # A native stream has it sooner.
+            wanted = [each for each in classes if each != "native" or round_ % 3 == 1]
+            create = lambda each: basin.send("POST", "/streams", {"stream": "s", "config": {"storage_class": each}})
+            answers = list(pool.map(create, wanted))
+            assert sorted(answer.status for answer in answers) == [201] + [409] * (len(wanted) - 1), answers
+            stream = basin.stream("s")
+            assert stream.send("GET").json()["storage_class"] == wanted[[answer.status for answer in answers].index(201)]
+            assert stream.append("first").json()["start"]["seq_num"] == 0 and names(basin) == (["s"], False)
+            other = next(each for each in CLASSES if each != stream.send("GET").json()["storage_class"])
+            changed = stream.send("PATCH", value={"storage_class": other})
+            assert changed.status == 422 and "copy the records" in changed.json()["message"], changed
+            assert stream.send("DELETE").status == 202
+            assert stream.append("late").status in (404, 409)
+            wait_for("it is gone", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False))
+
+
+def test_many_who_append_to_a_new_name_get_one_stream(server):
+    basin = basin_of(server, "standard", create_stream_on_append=True)
+    with concurrent.futures.ThreadPoolExecutor(20) as pool:
+        answers = list(pool.map(lambda n: basin.stream("s").append(str(n)), range(20)))
+    assert sorted(answer.json()["start"]["seq_num"] for answer in answers) == list(range(20)), answers
+
+
+def test_streams_that_were_deleted_for_being_empty_leave_no_gap_in_listings_and_no_claim(server):
+    basin = basin_of(server, "express")
+    for n in range(12):
+        basin.create_stream({"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None}, f"s{n:02}")
+    wait_for("they are deleted", 60, lambda: names(basin) == (["s00", "s04", "s08"], False))
+    assert names(basin, "?limit=2") == (["s00", "s04"], True) and names(basin, "?limit=1&start_after=s00") == (["s04"], True)
+    assert basin.create_stream({"storage_class": "native"}, "s01").append("x").status == 200
+    wait_for("nobody has to ask for the others", 90, lambda: metric(server, "streams", 0) == 4)
+
+
+def test_a_class_is_not_taken_for_empty_where_its_buckets_are_not(server, tmp_path):
+    stream = basin_of(server, "express").create_stream()
+    assert stream.append("first").status == 200
+    right = server.arguments
+    other = [argument.replace("zone-", "other-") for argument in right]
+    for arguments, said in ((other, "which does not answer"), ([*SMALL, *buckets(tmp_path)[:2]], "has no buckets for")):
+        assert server.terminate() == 0
+        server.arguments = arguments
+        stream = again(stream, server.start())
+        for answer in (stream.append("second"), stream.basin.send("POST", "/streams", {"stream": stream.name, "config": {"storage_class": "native"}})):
+            assert answer.status == 502 and said in answer.json()["message"], answer
+        assert names(stream.basin) == ([stream.name], False)
+    assert server.terminate() == 0
+    server.arguments = right
+    assert bodies(again(stream, server.start())) == ["first"]
+
+
+@pytest.mark.parametrize("storage_class", CLASSES)
+def test_a_class_whose_journal_is_damaged_or_lost_is_rebuilt_of_what_the_tier_has(server, tmp_path, storage_class):
+    tool = lambda *arguments: subprocess.run([millrace_process.binary(), "tier", *arguments], capture_output=True, text=True, timeout=60, check=False)
+    _, tier, _, zones = buckets(tmp_path)
+    stream = basin_of(server, storage_class).create_stream()
+    append(stream, range(20))
+    wait_for("the tier has all of it", 30, lambda: metric(server, "tier_bytes_total", storage_class) > 20 * 700_000)
+    # Its catalog follows within seconds.
+    time.sleep(3)
+    assert server.terminate() == 0 and tool("verify", tier).returncode == 0
+    if storage_class == "express":
+        for zone in tmp_path.glob("zone-*"):
+            shutil.rmtree(zone)
+    else:
+        last = max((tmp_path / "bucket/journal/standard").glob("*-*"))
+        last.write_bytes(last.read_bytes()[::-1])
+        assert f"{last.name} is damaged" in tool("verify", tier).stderr
+    stream = again(stream, server.start())
+    assert stream.append("no").status == 502 and f"streams of the class {storage_class} are not served" in server.log_end()
+    assert server.terminate() == 0
+    rebuild = ["rebuild", tier, "--class", storage_class, "--express", zones, "--skip-seq-nums", "100"]
+    assert "--accept-data-loss" in tool(*rebuild).stderr
+    rebuilt = tool(*rebuild, "--accept-data-loss")
+    assert rebuilt.returncode == 0 and f"{stream.name} ends at 20" in rebuilt.stdout, rebuilt
+    stream = again(stream, server.start())
+    append(stream, range(120, 140))
+    assert stream.basin.create_stream().append("new").status == 200
+    server.kill()
+    stream = again(stream, server.start())
+    check(stream, 0, 20)
+    check(stream, 120, 140)
+
+
+def test_a_storm_before_the_journal_costs_no_record(tmp_path):
+    s3 = S3(millrace_process.free_port())
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
+    s3.start()
+    try:
+        with Storm(millrace_process.free_port(), s3) as storm:
+            server.environment = storm.environment
+            with server:
+                basin = basin_of(server, "standard")
+                stream, native = basin.create_stream(), basin.create_stream({"storage_class": "native"})
+                storm.about = "journal"
+                with Writers(stream, [server] * 3) as writers:
+                    writers.go_on()
+                    storm.always = "403"
+                    wait_for("it gives up", 60, lambda: writers.refused)
+                    assert native.append("as ever").status == 200
+                    storm.always = None
+                    writers.go_on()
+                    server.kill()
+                    server.start()
+                    writers.go_on()
+                writers.prove(again(stream, server))
+    finally:
+        s3.stop()
+
+
+@pytest.mark.parametrize("storage_class", CLASSES)
+def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp_path, storage_class):
+    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
+        stream = basin_of(cluster.nodes[0], storage_class).create_stream()
+
+        def owner():
+            owners = lambda: [node for node in cluster.nodes if metric(node, "streams", storage_class) > 0]
+            wait_for("one node has the class", 30, lambda: len(owners()) == 1)
+            return (owners() or [owner()])[0]
+
+        with Writers(stream, cluster.nodes * 2) as writers:
+            for deed in ("kill", "pause", "stop", "pause"):
+                writers.go_on()
+                node = owner()
+                if deed == "pause":
+                    node.process.send_signal(signal.SIGSTOP)
+                    writers.go_on()
+                    known = max(seq_num for seq_num, _ in list(writers.acknowledged))
+                    threading.Timer(0.2, node.process.send_signal, [signal.SIGCONT]).start()
+                    tail = again(stream, node).send("GET", "/records/tail")
+                    assert tail.status == 502 or tail.json()["tail"]["seq_num"] > known, tail
+                else:
+                    node.kill() if deed == "kill" else node.terminate()
+                    writers.go_on()
+                    node.start()
+                cluster.wait()
+        for node in cluster.nodes:
+            writers.prove(again(stream, node))
+        # Sessions find it through any node.
+        node = next(node for node in cluster.nodes if node is not owner())
+        with raw_http.Session.read(again(stream, node), tail_offset=0) as reader, raw_http.Session.append(again(stream, node)) as writer:
+            reader.read_head(), writer.read_head()
+            writer.send_frame(raw_http.append_input([raw_http.Encoded(raw_http.append_record(b"last"))]))
+            seq_num = writer.read_ack()["start"]["seq_num"]
+            while not (records := raw_http.read_batch(reader.read_frame()[1])["records"]):
+                pass
+            assert (records[-1]["seq_num"], records[-1]["body"]) == (seq_num, b"last")
