@@ -268,8 +268,10 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
                 cluster.wait()
         for node in cluster.nodes:
             writers.prove(again(stream, node))
-        # Sessions find it through any node.
-        node = next(node for node in cluster.nodes if node is not owner())
+        # Sessions find it through another node. They would end if it went home just now.
+        cluster.lead_by(cluster.nodes[0])
+        node = cluster.nodes[1]
+        wait_for("it stays", 30, lambda: owner() is cluster.nodes[0] and again(stream, node).send("GET").status == 200)
         with raw_http.Session.read(again(stream, node), tail_offset=0) as reader, raw_http.Session.append(again(stream, node)) as writer:
             reader.read_head(), writer.read_head()
             writer.send_frame(raw_http.append_input([raw_http.Encoded(raw_http.append_record(b"last"))]))
