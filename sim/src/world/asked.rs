@@ -1,6 +1,6 @@
 //! Requests that wait for their answer: what was asked, of which stream, and what was true when it was sent.
 
-use engine::event::{Append, Follow, Op, Read, ReadLimits, ReadStart, SessionId, Target};
+use engine::event::{Op, ReadLimits, ReadStart, SessionId};
 use model::config::Cipher;
 use model::{BasinId, BasinName, FencingToken, GroupId, SecretHash, ShardId, StreamId, StreamName, TokenId};
 
@@ -99,33 +99,7 @@ pub(super) struct Pending {
 
 impl Pending {
     pub(super) fn new(client: usize, shard: ShardId, op: &Op, place: Option<Place>, asked: Asked, now_us: u64) -> Self {
-        let (target, creates): (Option<&Target>, bool) = match op {
-            Op::Append(Append { target, create, .. })
-            | Op::OpenSession { target, create }
-            | Op::CheckTail { target, create }
-            | Op::Read(Read { target, create, .. }) => (Some(target), create.is_some()),
-            Op::CreateStream { target, .. } | Op::EnsureStream { target, .. } => (Some(target), true),
-            Op::Follow(Follow { target, .. })
-            | Op::ReconfigureStream { target, .. }
-            | Op::GetStreamConfig { target }
-            | Op::DeleteStream { target }
-            | Op::Lease { target, .. } => (Some(target), false),
-            Op::EndSession(_)
-            | Op::CancelFollow(_)
-            | Op::ListStreams { .. }
-            | Op::MeterStorage(_)
-            | Op::CreateBasin { .. }
-            | Op::EnsureBasin { .. }
-            | Op::ReconfigureBasin { .. }
-            | Op::DeleteBasin { .. }
-            | Op::IssueToken { .. }
-            | Op::RevokeToken { .. }
-            | Op::AppliedIndex { .. }
-            | Op::AwaitApplied { .. }
-            | Op::Lead(_)
-            | Op::OfClass { .. }
-            | Op::Recall { .. } => (None, false),
-        };
+        let (target, creates) = (op.target(), op.creates());
         let named = target.map(|t| Named { group: t.group, basin: t.basin_id, stream: t.stream.clone() });
         let (sent_us, sent_mono_us, sent_wall_ms) = (now_us, 0, 0);
         Self { client, shard, place, asked, named, creates, sent_us, sent_mono_us, sent_wall_ms, before: None }
