@@ -124,7 +124,9 @@ impl Life {
             return Err(unreadable.to_string());
         }
         unlisted.retain(|id, _| !recovered.tables.contains(id));
-        journal.change(unlisted.into_values().collect(), Box::new(drop));
+        if !unlisted.is_empty() {
+            journal.change(unlisted.into_values().collect(), Box::new(drop));
+        }
         let inbox = Arc::new(Inbox::new(Vec::new()).map_err(failed)?);
         Ok(Some(Self {
             shard,
