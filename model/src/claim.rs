@@ -1,12 +1,15 @@
 //! How a stream of the classes Standard and Express is found (ADR 0031).
 //!
-//! It lives in the shard of its class, with its configuration and its records. The group of its slot has a *claim* of its name: a row that
+//! It lives in a shard of its class, with its configuration and its records. The group of its slot has a *claim* of its name: a row that
 //! keeps any other stream from having that name, and says where to ask. A claim has a ticket, which the class has given out, and for which it
 //! creates one stream at most. So there is no stream without a claim, and a claim whose ticket is spent and whose stream is not there may go.
 
 use crate::config::{MeteredClass, ResolvedStreamConfig, StreamConfig};
 use crate::limits::STORAGE_CLASS_BYTES_MAX;
-use crate::placement::{GroupId, StreamId};
+use crate::placement::{GroupId, Slot, StreamId};
+
+/// Shards that a class can have.
+pub const CLASS_SHARDS_MAX: u8 = 9;
 
 /// A claim, as the group of its name tells it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +31,7 @@ pub struct Ticket(pub u64);
 pub enum Elsewhere {
     /// A class has the name.
     Claimed(Claim),
-    /// Nobody has the name, and the stream that was to be created is of the class of this group.
+    /// Nobody has the name, and the stream that was to be created is of the class of which this is the first group.
     Unclaimed(GroupId),
     /// Said by a class: it has no such stream, and will create none for this ticket.
     Vacant,
@@ -49,12 +52,12 @@ impl Ticket {
 }
 
 impl GroupId {
-    /// The group that has the streams of the class Express.
+    /// The first group of the class Express. Each shard of a class has one, with its number in the second byte.
     pub const EXPRESS: Self = Self(0x8000_0001);
-    /// The group that has the streams of the class Standard.
+    /// The same of the class Standard.
     pub const STANDARD: Self = Self(0x8000_0002);
 
-    /// The group that has the streams of a class, unless their slots say which.
+    /// The first group of a class, unless the slots of its streams say which has them.
     #[must_use]
     pub const fn of_class(class: MeteredClass) -> Option<Self> {
         match class {
@@ -64,20 +67,60 @@ impl GroupId {
         }
     }
 
-    /// The name of its class, if it is the group of one.
+    /// The group of which this is the [name](GroupId::class_name).
     #[must_use]
-    pub const fn class_name(self) -> Option<&'static str> {
-        match self {
-            Self::EXPRESS => Some("express"),
-            Self::STANDARD => Some("standard"),
-            Self(_) => None,
+    pub fn named(name: &str) -> Option<Self> {
+        let mut all = [Self::EXPRESS, Self::STANDARD].into_iter().flat_map(|first| first.shards(CLASS_SHARDS_MAX));
+        all.find(|group| group.class_name() == Some(name))
+    }
+
+    /// The groups of the first so many shards of its class.
+    pub fn shards(self, count: u8) -> impl Iterator<Item = Self> {
+        (0..count).map(move |number| self.with_number(number))
+    }
+
+    /// The one of those that gets a new stream. From then on its claim says so.
+    #[must_use]
+    pub fn for_slot(self, slot: Slot, count: u8) -> Self {
+        self.with_number((slot.0 % u16::from(count)).to_le_bytes()[0])
+    }
+
+    const fn with_number(self, number: u8) -> Self {
+        Self(self.0 & !0xff00 | (number as u32) << 8)
+    }
+
+    /// Which shard of its class it is of, from 0 on.
+    #[must_use]
+    pub const fn class_shard(self) -> Option<u8> {
+        let number = self.0.to_le_bytes()[1];
+        if matches!(self.with_number(0), Self::EXPRESS | Self::STANDARD) && number < CLASS_SHARDS_MAX {
+            Some(number)
+        } else {
+            None
         }
     }
 
-    /// Whether it is.
+    /// Its class.
+    #[must_use]
+    pub const fn class(self) -> MeteredClass {
+        match self.with_number(0) {
+            Self::EXPRESS => MeteredClass::Express,
+            Self::STANDARD => MeteredClass::Standard,
+            Self(_) => MeteredClass::Native,
+        }
+    }
+
+    /// What its shard is called, if it is the group of a class: as that, and from the second one on with its number. It is stored.
+    #[must_use]
+    pub fn class_name(self) -> Option<&'static str> {
+        let [express, standard] = NAMES[usize::from(self.class_shard()?)];
+        Some(if self.class() == MeteredClass::Express { express } else { standard })
+    }
+
+    /// Whether it is the group of a class.
     #[must_use]
     pub const fn is_of_class(self) -> bool {
-        self.class_name().is_some()
+        self.class_shard().is_some()
     }
 }
 
@@ -96,10 +139,21 @@ impl ResolvedStreamConfig {
     /// The group of the class, if this is of the row of a claim.
     #[must_use]
     pub fn claimed_by(&self) -> Option<GroupId> {
-        GroupId::of_class(MeteredClass::named(self.storage_class.as_deref()?.strip_prefix(CLAIM)?))
+        GroupId::named(self.storage_class.as_deref()?.strip_prefix(CLAIM)?)
     }
 }
 
+const NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
+    ["express", "standard"],
+    ["express-1", "standard-1"],
+    ["express-2", "standard-2"],
+    ["express-3", "standard-3"],
+    ["express-4", "standard-4"],
+    ["express-5", "standard-5"],
+    ["express-6", "standard-6"],
+    ["express-7", "standard-7"],
+    ["express-8", "standard-8"],
+];
 /// How the storage class of such a row begins. It is stored, and longer than any that a client may give.
 const CLAIM: &str = "none: this row has only the name of a stream that is kept by the class ";
 const _: () = assert!(CLAIM.len() > STORAGE_CLASS_BYTES_MAX);
@@ -112,7 +166,7 @@ mod tests {
 
     #[test]
     fn the_row_of_a_claim_is_no_stream_of_its_class() {
-        for group in [GroupId::EXPRESS, GroupId::STANDARD] {
+        for group in GroupId::EXPRESS.shards(CLASS_SHARDS_MAX).chain(GroupId::STANDARD.shards(CLASS_SHARDS_MAX)) {
             assert_eq!(ResolvedStreamConfig::of_claim(group).claimed_by(), Some(group));
             let stream = StreamConfig { storage_class: group.class_name().map(Into::into), ..StreamConfig::default() };
             assert_eq!(stream.resolve(&StreamConfig::default()).claimed_by(), None);

@@ -148,7 +148,8 @@ impl fmt::Display for Failure {
             Self::Unavailable(unavailable) => unavailable.fmt(f),
             Self::Corrupt(_) => f.write_str("stored data is damaged; the server's log names it"),
             Self::Elsewhere(_) => f.write_str(
-                "the stream is of a storage class that this server has no buckets for: start it with the `tier` and `tier-express` that it had",
+                "the stream is of a storage class that a server has no buckets for, or in a shard of it that it lacks: start all with the `tier`, \
+                 `tier-express` and `class-shards` that they had",
             ),
         }
     }

@@ -80,6 +80,15 @@ macro_rules! mutations {
                 )
             }
 
+            /// Whether it takes shards of storage classes to see it.
+            #[must_use]
+            pub const fn is_of_classes(self) -> bool {
+                matches!(
+                    self,
+                    Self::FencedOwnerAnswers | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::TicketUsedAgain | Self::HintOutlivesStream
+                )
+            }
+
             /// What is wrong with it, in a sentence.
             #[must_use]
             pub const fn bug(self) -> &'static str {
@@ -226,6 +235,11 @@ mutations! {
     ReadBeforeQuorum, "read-before-quorum", "engine/src/shard/read.rs", "A read goes on into records that no quorum has yet";
     CipherIgnored, "cipher-ignored", "engine/src/shard/append.rs", "A batch is taken however it is sealed";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/row.rs", "A checkpoint loses the ciphers of streams";
+    FencedOwnerAnswers, "fenced-owner-answers", "engine/src/class/asked.rs", "The owner of a class answers without asking its journal whether it still is one";
+    SessionOutlivesOwner, "session-outlives-owner", "engine/src/class/asked.rs", "A session goes on at a node that has lost a class with some of its inputs, and has it again";
+    ClaimReleasedEarly, "claim-released-early", "engine/src/class/search.rs", "A claim is deleted while its stream may still come";
+    HintOutlivesStream, "hint-outlives-stream", "engine/src/class/search.rs", "A front tells of a stream that a class is deleting, though another has its name (found by seed 1)";
+    TicketUsedAgain, "ticket-used-again", "engine/src/shard/class.rs", "A ticket is good for a second stream";
 }
 
 #[cfg(feature = "mutations")]

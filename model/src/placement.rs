@@ -112,6 +112,21 @@ impl Routes {
         &self.classes
     }
 
+    /// The group whose leader is asked for what belongs to this one. That is itself, unless it is of a storage class: the first shard of a class is owned
+    /// where group 0 is led, and the others go by turns to the thirds of the data groups, which are at home on three nodes. It depends on nothing that nodes
+    /// may differ in for a while.
+    #[must_use]
+    pub fn host_of(&self, group: GroupId) -> GroupId {
+        match group.class_shard().map(usize::from) {
+            None => group,
+            Some(0) => GroupId::METADATA,
+            Some(number) => {
+                let (ninth, count) = (number % 3 * 3 + number / 3, self.data_groups.len());
+                self.data_groups[(ninth * count).div_ceil(9).min(count - 1)]
+            }
+        }
+    }
+
     /// The data group that owns `slot`.
     #[must_use]
     pub fn group(&self, slot: Slot) -> GroupId {
@@ -174,6 +189,16 @@ mod tests {
         let routes = Routes::of_one_node(Placement { groups_count: 16, shards_count: 2 });
         let group = routes.group(slot);
         assert_eq!((slot, group, routes.shard(group)), SOME_STREAM);
+    }
+
+    #[test]
+    fn shards_of_a_class_go_by_turns_to_the_thirds_of_the_groups() {
+        let hosts = |groups_count| {
+            let routes = Routes::of_one_node(Placement { groups_count, shards_count: 1 });
+            GroupId::EXPRESS.shards(crate::claim::CLASS_SHARDS_MAX).map(|it| routes.host_of(it).0).collect::<Vec<_>>()
+        };
+        assert_eq!(hosts(48), [0, 17, 33, 7, 23, 39, 12, 28, 44]);
+        assert_eq!(hosts(1), [0, 1, 1, 1, 1, 1, 1, 1, 1]);
     }
 
     const SOME_STREAM: (Slot, GroupId, Option<ShardId>) = (Slot(16_005), GroupId(6), Some(ShardId(1)));

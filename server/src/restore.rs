@@ -14,7 +14,9 @@ use tiering::{ChunkId, Sink as _, create};
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
 use crate::size::ByteSize;
-use crate::tier::contents::{WHOLE, for_each, has_been_left, load, prove, prove_journals, told};
+use crate::tier::contents::{
+    WHOLE, class_shards_count, classes, for_each, has_been_left, load, prove, prove_journals, told,
+};
 use crate::tier::{Claim, open_express};
 use crate::tier_tool::open;
 
@@ -141,13 +143,15 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
             count(args.skip_seq_nums.into(), "number")
         );
     }
-    if runtime.block_on(bucket.groups()).is_ok_and(|groups| groups.iter().any(|group| group.is_of_class())) {
+    let shards_count = runtime.block_on(class_shards_count(&bucket)).unwrap_or(0);
+    if shards_count > 0 {
         println!(
             "streams of the classes Standard and Express go on from their journals, and have lost nothing. If the buckets of Express are lost as well, see `millrace tier rebuild`"
         );
     }
     let zones = if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
-    println!("start it with `millrace serve --data {} --tier {}{zones}`", args.data.display(), args.from);
+    let shards = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
+    println!("start it with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
     if args.no_verify {
         return ExitCode::SUCCESS;
     }
@@ -160,7 +164,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
 /// It comes last: who has lost a cluster need not wait for it.
 async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], mut chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
     println!("all records are read now, to see whether they are whole; that may be cut short");
-    for group in [GroupId::STANDARD, GroupId::EXPRESS] {
+    for group in classes(bucket).await? {
         chunks.extend(bucket.objects(group).await.map_err(told)?.into_iter().map(|(id, _)| (group, id)));
     }
     if prove_journals(bucket).await?.1 > 0 {

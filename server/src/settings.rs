@@ -148,8 +148,11 @@ settings! {
     /// record before it is acknowledged. Or a single one
     tier_express: String = String::new(), "tier-express", "MILLRACE_TIER_EXPRESS";
     /// Storage class of streams for which none was set. Records of native ones are acknowledged when they are on the disks, those of
-    /// standard and express ones when they are in buckets, too
+    /// standard and express ones when they are in buckets
     storage_class: StorageClass = StorageClass::Native, "storage-class", "MILLRACE_STORAGE_CLASS";
+    /// Shards of each of the classes standard and express, 1 to 9. New streams are spread over them, and they over the nodes of a cluster.
+    /// Each makes objects of its own. The same for all nodes; it can be raised, and not lowered
+    class_shards: u8 = 1, "class-shards", "MILLRACE_CLASS_SHARDS";
     /// Seconds after which records go to the tier at the latest. Where all disks are lost, so are records that are younger, and come back
     /// from nowhere
     tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";

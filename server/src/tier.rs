@@ -32,7 +32,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use crate::peers::identity::random;
 use crate::settings::Settings;
 pub(crate) use crate::tier::claim::Claim;
-use crate::tier::contents::{PARTS, for_each};
+use crate::tier::contents::{PARTS, class_shards_count, for_each};
 use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
@@ -98,6 +98,13 @@ impl Tier {
             is_there(zone).map_err(|why| format!("tier-express is `{}`: {why}", settings.tier_express))?;
         }
         let is_there = is_there(&bucket).map_err(refused)?;
+        let used_count = if is_there { threads.block_on(class_shards_count(&bucket)).unwrap_or(0) } else { 0 };
+        if used_count > settings.class_shards {
+            return Err(format!(
+                "class-shards is {}, and streams of this tier are in {used_count} shards of a class: say --class-shards {used_count}, or more",
+                settings.class_shards
+            ));
+        }
         let place = if is_there { threads.block_on(bucket.place(&random)).ok() } else { None };
         Ok(Some(Self { url: settings.tier.clone(), bucket, express, threads: Threads(Some(threads)), is_there, place }))
     }
@@ -132,7 +139,7 @@ impl Tier {
             Ok(()) | Err(Failure::NotNow(_)) => {}
         }
         let room = Arc::new(Room {
-            journals: journal::places(&bucket, &express),
+            journals: journal::places(&bucket, &express, settings.class_shards),
             standard: Zones::new(vec![bucket.clone()]),
             shelf: Arc::new(Shelf::new(bucket, settings.tier_cache_bytes_max.0, disk_cache(settings))),
             express: Zones::new(express),
@@ -418,7 +425,7 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     }
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
     let late = if settings.tier_express.is_empty() { 0 } else { (2 * LATE_MIB_MAX as u64) << 20 };
-    let classes = 1 + u64::from(!settings.tier_express.is_empty());
+    let classes = (1 + u64::from(!settings.tier_express.is_empty())) * u64::from(settings.class_shards);
     let chunks = Cutting::bytes_max(settings.tier_packing()) + OTHER_CHUNKS_BYTES;
     settings.tier_cache_bytes_max.0
         + disk_cache

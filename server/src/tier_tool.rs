@@ -10,7 +10,6 @@ use clap::value_parser;
 use engine::format::catalog;
 use engine::shard::SKIPPED_MAX;
 use model::GroupId;
-use model::config::MeteredClass;
 use tiering::bucket::{Bucket, Dated};
 use tiering::{Chunk, ChunkId, Failure, Sink as _, name};
 use tokio::runtime::{Builder, Runtime};
@@ -62,9 +61,9 @@ struct GcArgs {
 struct RebuildArgs {
     #[command(flatten)]
     of: Of,
-    /// Which
-    #[arg(long, value_parser = ["standard", "express"])]
-    class: String,
+    /// Which: standard or express; with `--class-shards` each is rebuilt by itself, the others as standard-1, standard-2 and so on
+    #[arg(long, value_name = "NAME", value_parser = |name: &str| GroupId::named(name).ok_or("no class or shard of one is called so"))]
+    class: GroupId,
     /// The buckets that Express has from now on, as `serve --tier-express` has them
     #[arg(long, value_name = "URLS", default_value = "")]
     express: String,
@@ -113,8 +112,7 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
             What::Gc(_) => show_garbage(&bucket).await,
             What::Cost(args) => estimate(&bucket, args).await,
             What::Rebuild(RebuildArgs { class, express, skip_seq_nums, .. }) => {
-                let group = GroupId::of_class(MeteredClass::named(class)).expect("it is one of the two");
-                rebuild(&bucket, &open_express(express)?, group, *skip_seq_nums).await.map(|said| print!("{said}"))
+                rebuild(&bucket, &open_express(express)?, *class, *skip_seq_nums).await.map(|said| print!("{said}"))
             }
         }
     });

@@ -262,8 +262,14 @@ impl Bucket {
     /// # Errors
     /// When the bucket does not answer.
     pub async fn groups(&self) -> Result<Vec<GroupId>, Failure> {
-        let group = |folder: &Path| u32::from_str_radix(folder.parts().next_back()?.as_ref(), 16).ok().map(GroupId);
-        Ok(self.folder(CATALOGS).await?.common_prefixes.iter().filter_map(group).collect())
+        let folders = self.folders(CATALOGS).await?;
+        Ok(folders.iter().filter_map(|name| u32::from_str_radix(name, 16).ok().map(GroupId)).collect())
+    }
+
+    /// The folders of a folder, by their names in it.
+    pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>, Failure> {
+        let name = |folder: &Path| Some(folder.parts().next_back()?.as_ref().to_owned());
+        Ok(self.folder(folder).await?.common_prefixes.iter().filter_map(name).collect())
     }
 
     /// The catalogs of a group, and what was noted of its streams; the newest first.

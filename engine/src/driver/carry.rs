@@ -529,7 +529,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             Effect::PublishLeader { group, leader, term } => {
                 self.peers().leaders.tell(group, leader, term);
-                for (_, class) in self.seat.shared.routes.classes().iter().filter(|_| group == GroupId::METADATA) {
+                let routes = &self.seat.shared.routes;
+                for (_, class) in routes.classes().iter().filter(|(class, _)| routes.host_of(*class) == group) {
                     self.wake_shards[usize::from(class.0)] = true;
                 }
             }
@@ -542,8 +543,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             }
             Effect::SendGroup { to, message } => {
                 let shard = self.seat.shared.routes.shard(to).expect("one node has all groups");
-                if let Some(peers) = self.seat.shared.peers.as_ref().filter(|_| !to.is_of_class()) {
-                    // Whoever leads it hears it. A class is owned where group 0 is led.
+                if let Some(peers) = &self.seat.shared.peers {
+                    // Whoever leads it hears it.
                     let front = self.front_with_links();
                     peers.post_all(front, to, &message);
                     self.wake_fronts[front] = true;

@@ -1,12 +1,11 @@
-//! Runs the shard of a storage class, on a thread of its own: a shard whose log is a journal in buckets (ADR 0031).
+//! Runs a shard of a storage class, on a thread of its own: a shard whose log is a journal in buckets (ADR 0031).
 //!
 //! ```text
-//! this node leads group 0 -> the journal is opened, which fences whoever had it -> recovery -> it serves
+//! this node leads its host group -> the journal is opened, which fences whoever had it -> recovery -> it serves
 //!   -> another node leads, the buckets are away, or the node stops -> all that is open is answered, and nothing is left here
 //! ```
-//! Group 0 only says who tries. That two never both acknowledge is the journal's doing.
+//! That group ([`model::Routes::host_of`]) only says who tries. That two never both acknowledge is the journal's doing.
 
-mod asked;
 mod life;
 
 use std::collections::VecDeque;
@@ -18,13 +17,14 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
 use model::{BasinId, GroupId, ShardId, Unavailable};
 
-use self::asked::Asked;
 use self::life::{Life, Said};
 use super::doorbell::sleep_on;
 use super::guard::StopOnPanic;
 use super::journal::{Begin, JournalDesk};
+use super::mailbox::Answer;
 use super::seat::Seat;
-use crate::event::{ClassAsk, Event, GroupMessage, Now, Op, Reply, Request};
+use crate::class::{Asked, Told};
+use crate::event::{ClassAsk, Event, GroupMessage, Mail, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::{ShardConfig, ShardStats};
 
 /// What the shard of a class is made of, each time that it is.
@@ -55,7 +55,7 @@ impl ClassRoom {
 
     /// The term in which this node is to own the class; the same for ever where it is alone.
     fn term(&self) -> Option<u64> {
-        self.seat.shared.peers.as_ref().map_or(Some(0), |peers| peers.leaders.term_here(GroupId::METADATA))
+        self.seat.shared.peers.as_ref().map_or(Some(0), |peers| peers.leaders.term_here(self.group))
     }
 }
 
@@ -92,7 +92,7 @@ enum State {
 impl Owner {
     fn new(room: ClassRoom) -> Self {
         Self {
-            asked: Asked::new(room.seat.clone()),
+            asked: Asked::new(room.seat.shared.peers.is_none()),
             room,
             term: None,
             state: State::Closed { until_us: 0 },
@@ -143,7 +143,10 @@ impl Owner {
         for lane in &inbox.lanes {
             self.waiting.extend(std::iter::from_fn(|| lane.take()).take(BURST_REQUESTS_MAX));
         }
-        while let Some((_, message)) = inbox.messages.pop() {
+        // Only nodes that are not of this program send other mail.
+        let mailed = std::iter::from_fn(|| inbox.heard.pop())
+            .filter_map(|(_, mail)| if let Mail::Group(to, message) = mail { Some((to, message)) } else { None });
+        for (_, message) in std::iter::from_fn(|| inbox.messages.pop()).chain(mailed) {
             let GroupMessage::DropBasin(basin) = message else { continue };
             if self.drops.len() == DROPS_MAX {
                 self.drops.pop_front();
@@ -153,8 +156,6 @@ impl Owner {
                 self.tell_metadata(GroupMessage::BasinDropped(basin, self.room.group));
             }
         }
-        // Only nodes that are not of this program send any.
-        while inbox.heard.pop().is_some() {}
         self.hear_opened(now);
         self.serve(now, term == self.term);
         // What was accepted is brought to its end first: it is safe, or the journal says that it is not.
@@ -164,7 +165,20 @@ impl Owner {
         }
         self.open_in_time(now);
         self.turn_away(now, term);
-        self.asked.wake_fronts();
+        self.tell_fronts();
+    }
+
+    fn tell_fronts(&mut self) {
+        let seat = &self.room.seat;
+        let mut is_told = vec![false; seat.shared.fronts.len()];
+        for (ReplyTo { front, token }, told) in self.asked.told() {
+            seat.inbox().lanes[usize::from(front)].put(match told {
+                Told::Reply(reply) => Answer::Reply(token, reply),
+                Told::FollowOver => Answer::FollowOver(token),
+            });
+            is_told[usize::from(front)] = true;
+        }
+        seat.shared.fronts.iter().zip(is_told).filter(|(_, is_told)| *is_told).for_each(|(front, _)| front.ring());
     }
 
     fn why_not_here(&self) -> Unavailable {
@@ -204,7 +218,14 @@ impl Owner {
     }
 
     fn tell_metadata(&self, message: GroupMessage) {
-        let inbox = &self.room.seat.shared.inboxes[usize::from(METADATA_SHARD.0)];
+        let shared = &self.room.seat.shared;
+        if let Some(peers) = &shared.peers
+            && let Some(leader) = peers.leaders.elsewhere(GroupId::METADATA)
+        {
+            peers.post(0, leader, Mail::Group(GroupId::METADATA, message));
+            return shared.fronts[0].ring();
+        }
+        let inbox = &shared.inboxes[usize::from(METADATA_SHARD.0)];
         // If it is full, this is asked for again.
         let _ = inbox.messages.push((GroupId::METADATA, message));
         inbox.doorbell.ring();

@@ -19,6 +19,7 @@ use crate::shard::ReplicationShown;
 #[derive(Debug)]
 pub struct Leaders {
     me: ReplicaId,
+    routes: Routes,
     by_group: BTreeMap<GroupId, Lead>,
     shown: Mutex<BTreeMap<ShardId, ReplicationShown>>,
 }
@@ -34,7 +35,8 @@ struct Lead {
 impl Leaders {
     fn new(me: ReplicaId, routes: &Routes) -> Self {
         let groups = routes.data_groups().iter().copied().chain([GroupId::METADATA]);
-        Self { me, by_group: groups.map(|group| (group, Lead::default())).collect(), shown: Mutex::default() }
+        let by_group = groups.map(|group| (group, Lead::default())).collect();
+        Self { me, routes: routes.clone(), by_group, shown: Mutex::default() }
     }
 
     /// The node that leads a group, when it is another one.
@@ -61,9 +63,8 @@ impl Leaders {
         (self.of(group) == Some(self.me)).then(|| self.term(group))
     }
 
-    /// Whoever leads group 0 owns the storage classes.
     fn lead(&self, group: GroupId) -> Option<&Lead> {
-        self.by_group.get(if group.is_of_class() { &GroupId::METADATA } else { &group })
+        self.by_group.get(&self.routes.host_of(group))
     }
 
     /// All groups, in order.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use model::claim::{Claim, Elsewhere, Ticket as ClaimTicket};
 use model::config::ResolvedStreamConfig;
+use model::mutation::planted;
 use model::{GroupId, Rejected, Unavailable};
 
 use crate::event::{ClassAsk, Effects, Reply, ReplyTo, StreamSpec, Target};
@@ -27,7 +28,7 @@ impl ShardConfig {
         self.routes.data_groups().first().copied().filter(|group| group.is_of_class())
     }
 
-    /// The group of the class that a new stream of this configuration belongs to, if that has one.
+    /// The first group of the class that a new stream of this configuration belongs to, if that has any.
     fn home_of(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
         GroupId::of_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
     }
@@ -53,16 +54,18 @@ impl Shard {
 
     /// Refuses to create a stream that belongs elsewhere. At a class that spends the ticket, either way.
     pub(crate) fn take_in(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), Refusal> {
-        let home = self.config.home_of(&spec.config);
         if !target.group.is_of_class() {
+            let home = self.config.home_of(&spec.config);
             return home.map_or(Ok(()), |group| Err((Elsewhere::Unclaimed(group).into(), Ticket::AT_ONCE)));
         }
-        if self.spend_ticket(target) && home == Some(target.group) { Ok(()) } else { Err(vacant()) }
+        let is_its_class = self.config.class_of(&spec.config) == target.group.class();
+        if self.spend_ticket(target) && is_its_class { Ok(()) } else { Err(vacant()) }
     }
 
     /// No stream is created for the ticket of this request from now on. Whether one could have been.
     pub(crate) fn spend_ticket(&mut self, target: &Target) -> bool {
-        self.tickets.open.remove(&target.ticket)
+        let open = &mut self.tickets.open;
+        planted!(open.remove(&target.ticket), TicketUsedAgain => open.contains(&target.ticket))
     }
 
     /// Refuses a configuration that would take a stream out of a class with a shard of its own, or into one.

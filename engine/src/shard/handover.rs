@@ -290,8 +290,9 @@ impl Shard {
         let (home, leads_badly) = (self.home(self.state.groups[at].id), self.away_seconds(now) > 0);
         let is_kept = self.peers.handover.kept.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
         let Group { id, replica, lead, .. } = &mut self.state.groups[at];
-        // Storage classes go along with group 0, and that takes them seconds.
-        let has_classes = *id == GroupId::METADATA && !self.config.routes.classes().is_empty();
+        // Shards of storage classes go along with it, and that takes them seconds.
+        let routes = &self.config.routes;
+        let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
         let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home).map(|it| if has_classes { home } else { it });
         let Voters { me, .. } = self.config.voters;
         let handover = &self.peers.handover;

@@ -175,7 +175,8 @@ impl PeerDoor {
                     {
                         return say(&mut stream, &Welcome::Forgotten { life }).await;
                     }
-                    say(&mut stream, &Welcome::Linked { protocol, time: Some(Time::now()) }).await?;
+                    let (time, class_shards) = (Some(Time::now()), Some(self.store.class_shards_count()));
+                    say(&mut stream, &Welcome::Linked { protocol, time, class_shards }).await?;
                     self.strangers.left(name);
                     return match lane {
                         Lane::Mail => self.hear_mail(from.into(), stream).await,

@@ -85,9 +85,8 @@ enum Part {
     Class(GroupId),
 }
 
-fn parts<'a>(store: By<'_>, router: &'a Router) -> impl Iterator<Item = Part> + use<'a> {
-    let classes = if store.all_know_classes() { router.classes() } else { &[] };
-    router.shards().map(Part::Shard).chain(classes.iter().map(|(group, _)| Part::Class(*group)))
+fn parts(store: By<'_>, router: &Router) -> impl Iterator<Item = Part> + use<> {
+    router.shards().map(Part::Shard).chain(store.known_classes().into_iter().map(Part::Class))
 }
 
 impl Part {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use engine::driver::Leaders;
 use engine::event::{Append, AppendTimes, Op, Origin, Reply, SessionId};
 use engine::wire::Line;
+use model::claim::Elsewhere;
 use model::{Failure, GroupId, Unavailable};
 use replication::ReplicaId;
 use tokio::sync::Notify;
@@ -114,6 +115,10 @@ impl Asks {
     pub(crate) fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> Sent {
         let line = self.lines.get(&to).filter(|line| line.is_up());
         let Some(line) = line else { return Sent::Answered(Reply::Failed(Unavailable::NotLeading.into())) };
+        let group = op.group();
+        if let Some(lacking) = group.filter(|group| line.lacks(*group)) {
+            return Sent::Answered(Reply::Failed(Elsewhere::Unclaimed(lacking).into()));
+        }
         if let Op::Append(Append { session: Some(session), .. }) = &op
             && self.broken.borrow().contains(session)
         {
@@ -122,7 +127,7 @@ impl Asks {
         if !line.is_open() || self.open.borrow().len() >= OPEN_MAX {
             return Sent::Full(op);
         }
-        let (group, changes, is_follow) = (op.group(), op.changes(), matches!(op, Op::Follow(_)));
+        let (changes, is_follow) = (op.changes(), matches!(op, Op::Follow(_)));
         let origin = self.mark(&mut op);
         let asked = Asked { to, group, sent_us: now_us, changes, origin, is_follow, is_doubtful: false };
         if self.open.borrow().is_empty() {

@@ -98,8 +98,8 @@ pub(crate) enum Welcome {
     Joined,
     /// It is done, or about to be.
     Done,
-    /// Go on, in this version. Earlier ones tell no time.
-    Linked { protocol: u16, time: Option<Time> },
+    /// Go on, in this version. Earlier ones tell no time, nor how many shards a storage class has there.
+    Linked { protocol: u16, time: Option<Time>, class_shards: Option<u8> },
     /// You have had this life, and know nothing of it.
     Forgotten { life: Life },
     /// No.

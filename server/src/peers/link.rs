@@ -43,7 +43,8 @@ impl Links {
 
     /// Tells another node something. It may be lost.
     pub(crate) fn post(&self, to: ReplicaId, mail: Mail) {
-        if let Some(line) = self.mail.get(&to).filter(|line| line.is_open()) {
+        let is_taken = |line: &Outbox| !matches!(mail, Mail::Group(group, _) if line.lacks(group));
+        if let Some(line) = self.mail.get(&to).filter(|line| line.is_open() && is_taken(line)) {
             line.post(Line::Mail(mail).pack());
         }
     }
@@ -87,7 +88,7 @@ impl Links {
             self.peers.grow_older().await;
             for (to, _) in self.mail.iter().filter(|(_, line)| line.is_up()) {
                 match self.open(*to, Lane::Mail).await {
-                    Ok((mut link, _)) => drop(link.shutdown().await),
+                    Ok((mut link, ..)) => drop(link.shutdown().await),
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                         tracing::warn!(node = %NodeId(to.0), "links to another node could not be opened again: {error}");
                     }
@@ -107,10 +108,10 @@ impl Links {
         let mut told = None;
         loop {
             let ended = match self.open(to, lane).await {
-                Ok((stream, protocol)) => {
+                Ok((stream, protocol, class_shards)) => {
                     (pause, told) = (PAUSE_MIN, None);
                     line.connected(true);
-                    line.knows_classes.set(protocol >= Protocols::CLASSES);
+                    line.class_shards.set(Some(class_shards));
                     let terse = (lane == Lane::Mail && protocol >= Protocols::TERSE).then(Terse::default);
                     let ended = carry(stream, line, terse, &heard).await;
                     line.connected(false);
@@ -132,8 +133,8 @@ impl Links {
         }
     }
 
-    /// Gives back the protocol that is spoken, too.
-    async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<(Channel, u16)> {
+    /// Gives back the protocol that is spoken, too, and how many shards a storage class has there.
+    async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<(Channel, u16, u8)> {
         let node = self.peers.membership.member(to).expect("links go to members");
         let address = &node.address;
         let mut stream = if self.peers.membership.is_encrypted || Certified::in_force().is_some() {
@@ -153,9 +154,11 @@ impl Links {
         let asked = Instant::now();
         say(&mut stream, &hello).await?;
         match hear(&mut stream).await? {
-            Welcome::Linked { time, protocol } => {
+            Welcome::Linked { time, protocol, class_shards } => {
+                let class_shards = class_shards.unwrap_or(u8::from(protocol >= Protocols::CLASSES));
                 let heard = time.map_or(Ok(()), |time| self.peers.clocks.hear(node.id, time, asked.elapsed()));
-                heard.map(|()| (stream, protocol)).map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
+                heard.map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))?;
+                Ok((stream, protocol, class_shards))
             }
             Welcome::Forgotten { life } => {
                 self.peers.own_up(node.id, life).await?;

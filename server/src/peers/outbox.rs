@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use engine::wire::{Parcel, Terse};
+use model::GroupId;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::sync::Notify;
 
@@ -19,8 +20,8 @@ pub(crate) struct Outbox {
     bytes: Cell<usize>,
     /// Whether there is a connection.
     is_up: Cell<bool>,
-    /// Whether the other end knows the shards of storage classes, as far as it has said.
-    pub(crate) knows_classes: Cell<bool>,
+    /// Shards of each storage class that the other end has, when it has said so.
+    pub(crate) class_shards: Cell<Option<u8>>,
     came: Notify,
     left: Notify,
 }
@@ -36,10 +37,15 @@ impl Outbox {
             parcels,
             bytes: Cell::new(0),
             is_up: Cell::new(false),
-            knows_classes: Cell::new(true),
+            class_shards: Cell::new(None),
             came,
             left,
         }
+    }
+
+    /// Whether this is the group of a class that the other end does not have: it would end the connection on hearing of it.
+    pub(crate) fn lacks(&self, group: GroupId) -> bool {
+        group.class_shard().zip(self.class_shards.get()).is_some_and(|(number, count)| number >= count)
     }
 
     /// From now on there is a connection, or none: what waited for it is dropped.

@@ -64,19 +64,20 @@ impl Back {
         basin: &BasinInfo,
         rows: &[StreamInfo],
     ) -> BTreeMap<GroupId, BTreeMap<StreamName, StreamInfo>> {
-        let mut claimed = BTreeMap::new();
-        for (group, _) in self.store.classes() {
-            let names = rows.iter().filter(|row| row.claimed_by == Some(*group)).map(|row| row.name.clone());
-            let names: Vec<_> = names.collect();
-            if names.is_empty() {
-                continue;
-            }
-            let asked = store.ask_class(*group, ClassAsk::Streams { basin_id: basin.id, names });
-            if let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, asked).await {
-                claimed.insert(*group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect());
-            }
+        let mut names = BTreeMap::<GroupId, Vec<StreamName>>::new();
+        for (group, row) in rows.iter().filter_map(|row| Some((row.claimed_by?, row))) {
+            names.entry(group).or_default().push(row.name.clone());
         }
-        claimed
+        let ask = |(group, names)| {
+            Box::pin(async move {
+                let asked = store.ask_class(group, ClassAsk::Streams { basin_id: basin.id, names });
+                let Ok(Ok(Reply::Streams(streams, _))) = tokio::time::timeout(CLASS_TIME_MAX, asked).await else {
+                    return None;
+                };
+                Some((group, streams.into_iter().map(|stream| (stream.name.clone(), stream)).collect()))
+            })
+        };
+        join_all(names.into_iter().map(ask).collect()).await.into_iter().flatten().collect()
     }
 
     /// Lets go of claims without a stream, now and then, where `owns_class` says so: nobody else does when a stream is deleted for being empty, and

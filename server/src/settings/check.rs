@@ -1,5 +1,7 @@
 //! Settings that are well written and yet make no sense, alone or together.
 
+use model::claim::CLASS_SHARDS_MAX;
+
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 use crate::peers::identity::JoinSecret;
 use crate::size::ByteSize;
@@ -58,6 +60,9 @@ impl Settings {
         }
         if self.tier_express.is_empty() && self.storage_class == StorageClass::Express {
             return Err("tier-express is empty, and the storage class express needs its buckets".to_owned());
+        }
+        if !(1..=CLASS_SHARDS_MAX).contains(&self.class_shards) {
+            return Err(format!("class-shards is {}, and may be 1 to {CLASS_SHARDS_MAX}", self.class_shards));
         }
         if self.tier_strays_age_secs < STRAYS_AGE_SECS_MIN {
             return Err(format!(

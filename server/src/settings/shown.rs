@@ -76,7 +76,7 @@ macro_rules! shown_quoted {
     ($($type:ty => $text:expr;)+) => { $(impl ToStringShown for $type { fn to_string_shown(&self) -> String { let text: fn(&$type) -> String = $text; format!("{:?}", text(self)) } })+ };
 }
 
-shown_bare!(u16 u64 usize bool);
+shown_bare!(u8 u16 u64 usize bool);
 shown_quoted! {
     String => |s| s.clone();
     ListenAddress => |a| a.to_string();

@@ -64,7 +64,7 @@ macro_rules! whole_numbers {
         }
     })+ };
 }
-whole_numbers!(u16 u64 usize);
+whole_numbers!(u8 u16 u64 usize);
 
 macro_rules! choices {
     ($($type:ty)+) => { $(impl Written for $type {

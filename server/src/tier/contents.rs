@@ -102,10 +102,21 @@ pub(crate) async fn prove(bucket: &Bucket, group: GroupId, id: ChunkId) -> Resul
     Ok(())
 }
 
-/// The objects that journals of storage classes have in a bucket, with their sizes.
+/// The groups of storage classes that have journals in a bucket.
+pub(crate) async fn classes(bucket: &Bucket) -> Result<Vec<GroupId>, String> {
+    let names = journal::tools::names(bucket).await.map_err(told)?;
+    Ok(names.iter().filter_map(|name| GroupId::named(name)).collect())
+}
+
+/// Shards that a class has to have for all of them to be served.
+pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, String> {
+    Ok(classes(bucket).await?.into_iter().filter_map(GroupId::class_shard).max().map_or(0, |last| last + 1))
+}
+
+/// The objects of those journals, with their sizes.
 pub(crate) async fn journals(bucket: &Bucket) -> Result<Vec<(String, u64)>, String> {
-    let classes = [GroupId::STANDARD, GroupId::EXPRESS].into_iter().filter_map(GroupId::class_name);
-    journal::tools::objects(bucket, classes).await.map_err(told)
+    let names = classes(bucket).await?.into_iter().filter_map(GroupId::class_name);
+    journal::tools::objects(bucket, names).await.map_err(told)
 }
 
 /// Holds all of them against their checksums. Returns how many are whole, and how many are not.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use engine::driver::{self, Begin, Done, FileChange};
 use model::GroupId;
+use model::config::MeteredClass;
 use tiering::Failure;
 use tiering::bucket::Bucket;
 use tiering::journal::{Journal, Place, Uploaded};
@@ -18,12 +19,16 @@ use tokio::time::Instant;
 use super::Room;
 use crate::peers::identity::random;
 
-/// Where the journal of each class is, by its group.
-pub(super) fn places(tier: &Bucket, express: &[Bucket]) -> BTreeMap<GroupId, Arc<Place>> {
-    let zones = [(GroupId::STANDARD, vec![tier.clone()]), (GroupId::EXPRESS, express.to_vec())];
-    let place =
-        |(group, zones): (GroupId, _)| Some((group, Arc::new(Place::new(group.class_name()?, zones, tier.clone()))));
-    zones.into_iter().filter(|(_, zones)| !zones.is_empty()).filter_map(place).collect()
+/// Where the journals are, by their groups, when each class has so many shards.
+pub(super) fn places(tier: &Bucket, express: &[Bucket], shards_count: u8) -> BTreeMap<GroupId, Arc<Place>> {
+    let classes = [(GroupId::STANDARD, std::slice::from_ref(tier)), (GroupId::EXPRESS, express)];
+    let mut places = BTreeMap::new();
+    for (class, zones) in classes.into_iter().filter(|(_, zones)| !zones.is_empty()) {
+        let place =
+            |group: GroupId| Some((group, Arc::new(Place::new(group.class_name()?, zones.to_vec(), tier.clone()))));
+        places.extend(class.shards(shards_count).filter_map(place));
+    }
+    places
 }
 
 impl Room {
@@ -49,7 +54,7 @@ impl Room {
         self.claim.use_it();
         // As many as the shard has under way.
         let (give, given) = unbounded_channel();
-        let pause = if group == GroupId::EXPRESS { EXPRESS_PAUSE } else { STANDARD_PAUSE };
+        let pause = if group.class() == MeteredClass::Express { EXPRESS_PAUSE } else { STANDARD_PAUSE };
         let keeper =
             Keeper { room: Arc::clone(self), journal, uploads: JoinSet::new(), waiting: Vec::new(), has_news: false };
         drop(runtime.spawn(keeper.keep(given, pause)));

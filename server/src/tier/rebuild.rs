@@ -5,6 +5,7 @@ use std::sync::Arc;
 use engine::driver::{FileChange, count, restore_class};
 use engine::shard::RestoredStream;
 use model::GroupId;
+use model::claim::CLASS_SHARDS_MAX;
 use tiering::Failure;
 use tiering::bucket::Bucket;
 use tiering::journal::Journal;
@@ -20,9 +21,11 @@ pub(crate) async fn rebuild(
     group: GroupId,
     skipped: u32,
 ) -> Result<String, String> {
-    let place = places(tier, express).remove(&group).ok_or("the class Express needs its buckets: say --express")?;
+    let place = places(tier, express, CLASS_SHARDS_MAX)
+        .remove(&group)
+        .ok_or("the class Express needs its buckets: say --express")?;
     if !place.is_begun().await.map_err(told)? {
-        return Err("no stream of this class was ever made here".to_owned());
+        return Err("no stream was ever made in this shard of the class".to_owned());
     }
     let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));

@@ -27,7 +27,15 @@ impl Journal {
     }
 }
 
-/// The objects of all journals in a bucket that have a checksum, with their sizes.
+/// What the journals are called of which a bucket has anything.
+///
+/// # Errors
+/// When the bucket does not answer.
+pub async fn names(bucket: &Bucket) -> Result<Vec<String>, Failure> {
+    bucket.folders(JOURNALS).await
+}
+
+/// The objects of these journals in a bucket that have a checksum, with their sizes.
 ///
 /// # Errors
 /// When the bucket does not answer.

@@ -5,15 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::mutation::planted;
 use model::{Failure, Unavailable};
 
-use crate::driver::mailbox::Answer;
-use crate::driver::seat::Seat;
 use crate::event::{Op, Reply, ReplyTo, Request, SessionId};
 
 /// Of all fronts.
-pub(super) struct Asked {
-    seat: Seat,
+#[derive(Debug, Default)]
+pub struct Asked {
+    /// There is no other node that could take the class over.
+    is_alone: bool,
     /// Those that the shard has not answered.
     open: BTreeMap<ReplyTo, Open>,
     /// Those of them that may change something.
@@ -25,11 +26,19 @@ pub(super) struct Asked {
     held: Vec<(ReplyTo, Reply, Open)>,
     /// Follows that were cancelled in this burst, to be confirmed behind its answers.
     cancelled: Vec<ReplyTo>,
-    /// By front.
-    is_answered: Vec<bool>,
+    told: Vec<(ReplyTo, Told)>,
 }
 
-#[derive(Clone, Copy)]
+/// What a front hears of a request.
+#[derive(Debug)]
+pub enum Told {
+    /// Its answer.
+    Reply(Reply),
+    /// It was a follow, and is cancelled.
+    FollowOver,
+}
+
+#[derive(Debug, Clone, Copy)]
 struct Open {
     changes: bool,
     /// It goes on where an earlier answer has ended: records that are there stay true.
@@ -46,26 +55,20 @@ impl Open {
 }
 
 impl Asked {
-    pub(super) fn new(seat: Seat) -> Self {
-        Self {
-            is_answered: vec![false; seat.shared.fronts.len()],
-            seat,
-            open: BTreeMap::new(),
-            changes_count: 0,
-            poisoned: BTreeSet::new(),
-            confirming: None,
-            held: Vec::new(),
-            cancelled: Vec::new(),
-        }
+    /// Of a node that may be the only one.
+    #[must_use]
+    pub fn new(is_alone: bool) -> Self {
+        Self { is_alone, ..Self::default() }
     }
 
     /// Whether something is under way that may change a stream, or an answer waits.
-    pub(super) const fn is_busy(&self) -> bool {
+    #[must_use]
+    pub const fn is_busy(&self) -> bool {
         self.changes_count > 0 || self.confirming.is_some()
     }
 
     /// Takes a request, and gives it back if it is for the shard.
-    pub(super) fn admit(&mut self, request: Request) -> Option<Request> {
+    pub fn admit(&mut self, request: Request) -> Option<Request> {
         if self.end_unanswered(&request) {
             return Some(request);
         }
@@ -80,7 +83,7 @@ impl Asked {
     }
 
     /// Answers a request that no shard gets.
-    pub(super) fn refuse(&mut self, request: Request, why: Unavailable) {
+    pub fn refuse(&mut self, request: Request, why: Unavailable) {
         if !self.end_unanswered(&request) {
             self.poisoned.extend(Open::of(&request.op).session);
             self.reply(request.reply_to, Reply::Failed(why.into()));
@@ -110,7 +113,7 @@ impl Asked {
     }
 
     /// The shard has answered.
-    pub(super) fn answer(&mut self, to: ReplyTo, reply: Reply) {
+    pub fn answer(&mut self, to: ReplyTo, reply: Reply) {
         // Otherwise it is a follow that was cancelled.
         let Some(open) = self.open.remove(&to) else { return };
         self.changes_count -= usize::from(open.changes);
@@ -119,7 +122,7 @@ impl Asked {
             self.poisoned.extend(open.session);
         }
         let is_true_anyway = is_appended || open.goes_on || matches!(reply, Reply::Failed(Failure::Unavailable(_)));
-        if is_true_anyway || self.seat.shared.peers.is_none() {
+        if is_true_anyway || planted!(self.is_alone, FencedOwnerAnswers => true) {
             self.reply(to, reply);
         } else {
             self.held.push((to, reply, open));
@@ -127,7 +130,7 @@ impl Asked {
     }
 
     /// Whether the journal has to be asked now. One round at a time: answers gather meanwhile, and share the next.
-    pub(super) fn begin_round(&mut self) -> bool {
+    pub fn begin_round(&mut self) -> bool {
         let begins = self.confirming.is_none() && !self.held.is_empty();
         if begins {
             self.confirming = Some(std::mem::take(&mut self.held));
@@ -136,15 +139,15 @@ impl Asked {
     }
 
     /// The journal was this node's when the round was begun.
-    pub(super) fn confirmed(&mut self) {
+    pub fn confirmed(&mut self) {
         self.confirming.take().into_iter().flatten().for_each(|(to, reply, _)| self.reply(to, reply));
     }
 
     /// The shard is gone. Those who have changed nothing hear `why`, the others `unknown`.
-    pub(super) fn give_up(&mut self, why: &Unavailable, unknown: &Unavailable) {
+    pub fn give_up(&mut self, why: &Unavailable, unknown: &Unavailable) {
         let unconfirmed = self.confirming.take().into_iter().flatten().chain(std::mem::take(&mut self.held));
         let open = std::mem::take(&mut self.open);
-        self.poisoned.extend(open.values().filter_map(|open| open.session));
+        self.poisoned.extend(open.values().filter_map(|open| planted!(open.session, SessionOutlivesOwner => None)));
         self.changes_count = 0;
         for (to, open) in unconfirmed.map(|(to, _, open)| (to, open)).chain(open) {
             self.reply(to, Reply::Failed(if open.changes { unknown } else { why }.clone().into()));
@@ -152,26 +155,17 @@ impl Asked {
     }
 
     /// All answers of a burst are given.
-    pub(super) fn end_burst(&mut self) {
-        for ReplyTo { front, token } in std::mem::take(&mut self.cancelled) {
-            self.put(front, Answer::FollowOver(token));
-        }
+    pub fn end_burst(&mut self) {
+        self.told.extend(self.cancelled.drain(..).map(|to| (to, Told::FollowOver)));
     }
 
-    pub(super) fn reply(&mut self, ReplyTo { front, token }: ReplyTo, reply: Reply) {
-        self.put(front, Answer::Reply(token, reply));
+    /// Answers a request that is not open here.
+    pub fn reply(&mut self, to: ReplyTo, reply: Reply) {
+        self.told.push((to, Told::Reply(reply)));
     }
 
-    fn put(&mut self, front: u16, answer: Answer) {
-        self.seat.inbox().lanes[usize::from(front)].put(answer);
-        self.is_answered[usize::from(front)] = true;
-    }
-
-    pub(super) fn wake_fronts(&mut self) {
-        for (front, is_answered) in self.seat.shared.fronts.iter().zip(&mut self.is_answered) {
-            if std::mem::take(is_answered) {
-                front.ring();
-            }
-        }
+    /// Takes what is to be told, in order.
+    pub fn told(&mut self) -> impl Iterator<Item = (ReplyTo, Told)> {
+        self.told.drain(..)
     }
 }
