@@ -23,6 +23,16 @@ pub(crate) struct Bucket {
     /// What was noted since. It stays, though a catalog have it by now.
     notes: BTreeMap<(GroupId, ChunkId), Bytes>,
     zones: [Zone; 3],
+    pub(crate) counts: TierCounts,
+}
+
+/// What shards that share it have done with it.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct TierCounts {
+    pub(crate) chunks: u64,
+    pub(crate) reads: u64,
+    pub(crate) deleted: u64,
+    pub(crate) merged: u64,
 }
 
 /// A bucket of the class Express.

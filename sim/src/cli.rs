@@ -39,6 +39,9 @@ pub struct SimArgs {
     /// With a tier, in which the log lets go of what it has stored
     #[arg(long)]
     pub tier: bool,
+    /// Shards of the classes Standard and Express, which nodes take from each other, and the names of their streams
+    #[arg(long, conflicts_with_all = ["nodes", "tier", "list"])]
+    pub classes: bool,
     /// Only these faults, by comma; `none`; or `list` to see their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
@@ -87,7 +90,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     let Some(faults) = faults_of(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    if args.nodes > 1 {
+    if args.nodes > 1 || args.classes {
         let seed = args.seed.unwrap_or(1);
         let seeds = Seeds {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
@@ -98,6 +101,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
             twice: args.twice,
             has_tier: args.tier,
         };
+        let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
         return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]
             crate::mutants::plant();

@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use engine::event::{
-    Effect, Effects, Event, GroupMessage, LeadOrder, LogReadId, Now, Op, PeerMessage, Proved, ReadFailure, Reply,
-    Request, TierDone, TierJob,
+    Effect, Effects, Event, GroupMessage, LeadOrder, Now, Op, PeerMessage, Reply, Request, TierDone, TierJob,
 };
 use engine::log::{Geometry, SegmentNo};
 use engine::shard::{EXTENT_BYTES_MIN, Shard, ShardConfig};
@@ -35,10 +34,9 @@ use crate::cluster::readers::Reader;
 use crate::cluster::sessions::Session;
 use crate::cluster::tokens::{TokenWish, Tokens};
 use crate::cluster::trace::Trace;
-use crate::disk::{Disk, Tear, Work, WorkId, look_in, merge_in};
+use crate::disk::{Disk, Tear, Work, WorkId};
 use crate::payload::Attempt;
 use crate::rng::Rng;
-use crate::zones::Weather;
 
 mod clients;
 mod damage;
@@ -55,7 +53,7 @@ mod resize;
 pub(crate) mod seeds;
 mod sessions;
 mod tokens;
-mod trace;
+pub(crate) mod trace;
 
 pub(crate) use self::seeds::{Seeds, run_seeds};
 
@@ -235,29 +233,15 @@ impl Cluster {
         let checkpoint_log_bytes = rng.pick(&[1 << 20, NEVER, NEVER]);
         let cache_bytes_max = rng.pick(&[64 << 10, 1 << 20, 64 << 20]);
         let entries_kept = rng.pick(&[3, 50, 500, 5000]);
-        // So small that many are filled.
-        let segment_bytes = 4 << 20;
+        let usual = small_shard(routes.clone(), has_tier);
+        let segment_bytes = usual.segment_bytes;
         let node = |me: ReplicaId| Node {
             config: ShardConfig {
-                shard: ShardId(0),
-                routes: routes.clone(),
                 voters: Voters { entries_kept, ..Voters::of(me, all.clone()) },
                 directory_id: u128::from(me.0),
-                segment_bytes,
-                segments_max: if has_tier { 9 } else { 12 },
-                extent_bytes_max: EXTENT_BYTES_MIN,
-                in_flight_max: 4,
                 cache_bytes_max,
-                index_bytes_max: 1 << 20,
-                readers_max: 10,
-                basins_max: 10,
-                streams_max: usize::MAX,
                 checkpoint_log_bytes,
-                has_tier,
-                tier_flush_us: 5_000_000,
-                has_express: has_tier,
-                default_class: model::config::MeteredClass::Native,
-                accept_data_loss: false,
+                ..usual.clone()
             },
             shard: None,
             disk: Disk::new(segment_bytes),
@@ -474,37 +458,24 @@ impl Cluster {
     fn carry(&mut self, node: usize, mut effects: Effects) -> Result<(), Broken> {
         for effect in effects.drain().collect::<Vec<_>>() {
             self.trace(node, "does", &effect);
-            match effect {
-                Effect::Reply { to, reply } => self.reply(node, to, reply)?,
-                Effect::Publish(_) | Effect::PublishLeader { .. } => {}
-                Effect::PublishToken(change) => self.show_token(node, change),
-                Effect::WriteExtent { lsn, segment, offset, bytes } => {
-                    self.begin(node, Work::Write { lsn, segment, offset: small(offset), bytes });
-                }
-                Effect::ReadLog { id, segment, offset, len } => {
-                    self.begin(node, Work::Read { id, segment, offset: small(offset), len: len as usize });
-                }
-                Effect::ReadTable { id, table, offset, len } => {
-                    self.begin(node, Work::ReadTable { id, table, offset: small(offset), len: len as usize });
-                }
-                Effect::Table(job) => self.begin(node, Work::Table(job)),
-                Effect::Tier(TierJob::Know(group, change)) => self.nodes[node].disk.known.apply(group, change),
+            match Work::of(effect) {
+                Ok(Work::Tier(TierJob::Know(group, change))) => self.nodes[node].disk.known.apply(group, change),
                 // It takes its time.
-                Effect::Tier(job) => self.begin(node, Work::Tier(job)),
-                Effect::Pause => self.soon(10, node, What::Event(Box::new(Event::Resumed))),
-                Effect::PrepareSegment { segment, recycled, header } => {
-                    self.begin(node, Work::Prepare { segment, recycled, header });
-                }
-                Effect::Checkpoint(part) => self.begin(node, Work::Checkpoint(part)),
-                Effect::SetTimer { at_us } => {
+                Ok(work) => self.begin(node, work),
+                Err(Effect::Reply { to, reply }) => self.reply(node, to, reply)?,
+                Err(Effect::PublishToken(change)) => self.show_token(node, change),
+                Err(Effect::Pause) => self.soon(10, node, What::Event(Box::new(Event::Resumed))),
+                Err(Effect::SetTimer { at_us }) => {
                     self.nodes[node].timer_us = Some(at_us);
                     let after_us = at_us.saturating_sub(self.now(node).mono_us);
                     self.soon(after_us, node, What::Timer(at_us));
                 }
-                Effect::SendGroup { to, message } => self.tell_all(node, to, &message),
-                Effect::SendPeer { to, group, message, frames } => {
+                Err(Effect::SendGroup { to, message }) => self.tell_all(node, to, &message),
+                Err(Effect::SendPeer { to, group, message, frames }) => {
                     self.send(node, to, group, &message, Bytes::from(frames.concat()));
                 }
+                // No front here looks at basins or leaders.
+                Err(_) => {}
             }
         }
         Ok(())
@@ -568,68 +539,13 @@ impl Cluster {
             return Some(event);
         }
         let (work, read) = disk.finish(id)?;
-        let came = |id: LogReadId, len: usize| {
-            let result = if read.len() == len { Ok(read) } else { Err(ReadFailure::Device("no such file".to_owned())) };
-            Event::LogRead { id, result }
-        };
-        Some(match work {
-            Work::Write { lsn, bytes, .. } => {
-                holds.written(lsn, &bytes);
-                Event::ExtentDurable { lsn }
-            }
-            Work::Read { id, len, .. } | Work::ReadTable { id, len, .. } => came(id, len),
-            Work::Prepare { segment, .. } => Event::SegmentReady { segment },
-            Work::Checkpoint(_) => Event::CheckpointWritten,
-            Work::Table(job) => Event::TableDone(disk.make(job)),
-            Work::Tier(TierJob::Store(cut)) if is_flooded => {
-                Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into())))
-            }
-            Work::Tier(TierJob::Store(cut)) => {
-                // One of them is there, and nobody was told; nor of those behind it.
-                let unheard = fails.then(|| cut.id.number + u32::from(self.now_us.is_multiple_of(2)));
-                let all = cut.one_by_one(|cut| {
-                    let (stored, object) = disk.cut(cut)?;
-                    if stored.chunk.is_some() {
-                        self.tier.chunks.put(cut.group, cut.id, object);
-                        self.counts.chunks += 1;
-                    }
-                    unless(unheard == Some(cut.id.number), Ok(stored))
-                });
-                Event::Tier(TierDone::Stored(cut.group, all))
-            }
-            Work::Tier(TierJob::Merge(merge)) => {
-                let merged = merge_in(&mut self.tier.chunks, &merge);
-                self.counts.merged += u64::from(merged.is_ok());
-                Event::Tier(TierDone::Merged(unless(fails, merged)))
-            }
-            Work::Tier(TierJob::Read(id, wanted)) => {
-                self.counts.tier_reads += 1;
-                let result = if fails {
-                    Err(tiering::Failure::NotNow(SLOW_DOWN.into()))
-                } else {
-                    Proved::find(&self.tier.chunks, &disk.known, wanted)
-                };
-                Event::Tier(TierDone::Read(id, result))
-            }
-            Work::Tier(TierJob::Look(group, chunk, after)) => {
-                Event::Tier(TierDone::Looked(unless(fails, look_in(&self.tier.chunks, (group, &chunk), after))))
-            }
-            Work::Tier(TierJob::List(group)) => Event::Tier(TierDone::Listed(unless(fails, Ok(self.tier.list(group))))),
-            Work::Tier(TierJob::Delete(group, chunks)) => {
-                self.tier.delete(group, &chunks);
-                self.counts.deleted += chunks.len() as u64;
-                return None;
-            }
-            Work::Tier(TierJob::WriteThrough(job)) => {
-                let written = self.tier.write_through(&job, if fails { Weather::Rough } else { Weather::Mild });
-                Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
-            }
-            Work::Tier(TierJob::Catalog(part)) => {
-                self.tier.write_catalog(part);
-                Event::Tier(TierDone::Written(unless(fails, Ok(()))))
-            }
-            Work::Tier(TierJob::Know(..)) => unreachable!("that is no work"),
-        })
+        if let Work::Write { lsn, bytes, .. } = &work {
+            holds.written(*lsn, bytes);
+        }
+        if is_flooded && let Work::Tier(TierJob::Store(cut)) = &work {
+            return Some(Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into()))));
+        }
+        disk.told((work, read), &mut self.tier, fails.then_some(self.now_us.is_multiple_of(2)))
     }
 
     fn restart(&mut self, node: usize) -> Result<(), Broken> {
@@ -717,6 +633,31 @@ impl Cluster {
     }
 }
 
+/// A shard that is alone, with segments so small that many are filled.
+pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
+    ShardConfig {
+        shard: ShardId(0),
+        routes,
+        voters: Voters::sole(),
+        directory_id: 1,
+        segment_bytes: 4 << 20,
+        segments_max: if has_tier { 9 } else { 12 },
+        extent_bytes_max: EXTENT_BYTES_MIN,
+        in_flight_max: 4,
+        cache_bytes_max: 1 << 20,
+        index_bytes_max: 1 << 20,
+        readers_max: 10,
+        basins_max: 10,
+        streams_max: usize::MAX,
+        checkpoint_log_bytes: NEVER,
+        has_tier,
+        tier_flush_us: 5_000_000,
+        has_express: has_tier,
+        default_class: model::config::MeteredClass::Native,
+        accept_data_loss: false,
+    }
+}
+
 fn small(number: u64) -> usize {
     usize::try_from(number).expect("simulated things are small")
 }
@@ -726,8 +667,3 @@ const COPIES: [u32; 20] = [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1,
 /// Log between two checkpoints, of nodes that make none.
 const NEVER: u64 = 1 << 40;
 const EPOCH_MS: u64 = 1_700_000_000_000;
-
-/// What a bucket answers, which may refuse, or have done it and not said so.
-fn unless<T>(fails: bool, result: Result<T, String>) -> Result<T, String> {
-    if fails { Err(SLOW_DOWN.into()) } else { result }
-}

@@ -79,7 +79,7 @@ pub(crate) enum Work {
 }
 
 /// What is on stable storage, and what is on its way there.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
     segment_bytes: usize,
     files: BTreeMap<FileId, Vec<u8>>,
@@ -431,10 +431,15 @@ impl Disk {
                 Work::Checkpoint(_) | Work::Read { .. } | Work::ReadTable { .. } | Work::Table(_) | Work::Tier(_) => {}
             }
         }
+        self.forget();
+        (kept, lost)
+    }
+
+    /// What a process had in memory is gone, and a checkpoint that it had not ended.
+    pub(crate) fn forget(&mut self) {
         self.known = Known::default();
         self.rows.clear();
         self.making = None;
-        (kept, lost)
     }
 
     /// How many segments have a file.

@@ -2,10 +2,12 @@
 
 mod attempts;
 mod bucket;
+mod classes;
 mod cli;
 mod cluster;
 mod coverage;
 mod disk;
+mod ends;
 pub mod history;
 #[cfg(feature = "mutations")]
 mod mutants;

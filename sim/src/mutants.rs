@@ -15,11 +15,11 @@ use clap::Args;
 
 use model::mutation::{Mutation, choose};
 
-use crate::cluster;
 use crate::coverage::Fault;
 use crate::plan::Plan;
 use crate::run::{Outcome, catch_panics, run};
 use crate::violation::{Rule, Violation};
+use crate::{classes, cluster};
 
 /// Settings of `millrace-sim` that only the feature `mutations` has.
 #[derive(Debug, Clone, Args)]
@@ -122,8 +122,29 @@ enum Verdict {
     Untried,
 }
 
-/// A seed, whether it is a cluster's, and whether that has a tier.
-type Seed = (u64, bool, bool);
+/// A seed, and what it is run as.
+type Seed = (u64, Stage);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Node { has_tier: bool },
+    Cluster { has_tier: bool },
+    Classes,
+}
+
+impl Stage {
+    /// Where a bug can be seen.
+    const fn of(mutation: Mutation) -> Self {
+        let has_tier = mutation.is_of_tier();
+        if mutation.is_of_classes() {
+            Self::Classes
+        } else if mutation.is_of_clusters() {
+            Self::Cluster { has_tier }
+        } else {
+            Self::Node { has_tier }
+        }
+    }
+}
 
 /// Runs seeds, with the memory of which of them the code without a bug does not live through.
 #[derive(Debug)]
@@ -138,15 +159,23 @@ impl Bench {
     }
 
     /// How long it lived, and what it broke.
-    fn run(&self, (seed, in_cluster, has_tier): Seed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
+    fn run(&self, (seed, stage): Seed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
         choose(mutation);
-        let lived = if in_cluster {
-            let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None);
-            (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
-        } else {
-            let plan = Plan { seed, minutes: self.minutes, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier };
-            let Outcome { simulated_us, violation, .. } = run(&plan, None);
-            (simulated_us, violation.map(|(violation, _)| violation))
+        let lived = match stage {
+            Stage::Node { has_tier } => {
+                let plan =
+                    Plan { seed, minutes: self.minutes, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier };
+                let Outcome { simulated_us, violation, .. } = run(&plan, None);
+                (simulated_us, violation.map(|(violation, _)| violation))
+            }
+            Stage::Cluster { has_tier } => {
+                let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None);
+                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            }
+            Stage::Classes => {
+                let lived = classes::run(seed, 1, None);
+                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Classes, what }))
+            }
         };
         choose(None);
         lived
@@ -172,7 +201,7 @@ impl Bench {
             if started.elapsed() > patience.time_max {
                 return Verdict::Missed { seeds: seed - 1 };
             }
-            let of = (seed, mutation.is_of_clusters(), mutation.is_of_tier());
+            let of = (seed, Stage::of(mutation));
             let (lived_us, violation) = self.run(of, Some(mutation));
             simulated_us += lived_us;
             if let Some(violation) = violation
@@ -250,7 +279,8 @@ fn table(args: &MutantArgs) -> ExitCode {
         Verdict::Untried => 0,
     });
     let control_seeds = worst.max().unwrap_or(0);
-    let broken: Vec<u64> = (1..=control_seeds).filter(|seed| bench.control((*seed, false, false)).is_some()).collect();
+    let broken: Vec<u64> =
+        (1..=control_seeds).filter(|seed| bench.control((*seed, Stage::Node { has_tier: false })).is_some()).collect();
     let text = markdown(args, &results, control_seeds, &broken);
     println!("\n{text}");
     if let Some(path) = &args.write

@@ -82,5 +82,6 @@ rules! {
     NoPanic, "the shard keeps its own invariants";
     Heals, "without faults, everything works again";
     Replicated, "what is acknowledged is on a quorum of disks, and replicas agree";
+    Classes, "a name is one stream at a time, whatever its class and whoever owns that";
     Foreign, "a log is taken up only by the shards that wrote it";
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use model::GroupId;
 
 use super::{Cluster, Counts};
+use crate::bucket::TierCounts;
 use crate::run::catch;
 
 /// What came of one seed.
@@ -33,7 +34,9 @@ pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool, tra
         _ => {}
     }
     let broken = catch(|| cluster.run(minutes)).err();
-    let Cluster { now_us: simulated_us, counts, digests, .. } = cluster;
+    let Cluster { now_us: simulated_us, counts, digests, tier, .. } = cluster;
+    let TierCounts { chunks, reads: tier_reads, deleted, merged } = tier.counts;
+    let counts = Counts { chunks, tier_reads, deleted, merged, ..counts };
     Lived { simulated_us, broken, counts, digests }
 }
 
@@ -59,35 +62,52 @@ pub(crate) struct Seeds {
     pub(crate) has_tier: bool,
 }
 
-/// Runs them; `begin` is called on each thread before. The first is traced, if there is a file for that.
+impl Seeds {
+    /// Gives them to `run` until it says that one was not lived through. The first gets the file for its trace; `begin` is called on each thread before.
+    pub(crate) fn each(
+        &self,
+        trace: Option<File>,
+        begin: impl Fn() + Sync,
+        run: impl Fn(u64, Option<File>) -> bool + Sync,
+    ) -> ExitCode {
+        let (started, next) = (Instant::now(), AtomicU64::new(self.seeds.0));
+        let (is_broken, trace) = (AtomicBool::new(false), Mutex::new(trace));
+        let work = || {
+            begin();
+            while self.within.is_none_or(|within| started.elapsed() < within) {
+                let seed = next.fetch_add(1, Ordering::Relaxed);
+                if seed >= self.seeds.1 || is_broken.load(Ordering::Relaxed) {
+                    break;
+                }
+                let trace = trace.lock().expect("nothing panics under it").take();
+                is_broken.fetch_or(!run(seed, trace), Ordering::Relaxed);
+            }
+        };
+        std::thread::scope(|scope| (0..self.jobs).for_each(|_| drop(scope.spawn(work))));
+        if is_broken.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    }
+}
+
+/// Runs them as clusters; see [`Seeds::each`].
 pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
-    let &Seeds { seeds: (from, to), nodes, minutes, jobs, within, twice, has_tier } = all;
-    let (started, next, total) = (Instant::now(), AtomicU64::new(from), Mutex::new((0, Counts::default())));
-    let (is_broken, trace) = (AtomicBool::new(false), Mutex::new(trace));
-    let work = || {
-        begin();
-        while within.is_none_or(|within| started.elapsed() < within) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= to || is_broken.load(Ordering::Relaxed) {
-                break;
-            }
-            let trace = trace.lock().expect("nothing panics under it").take();
-            let lived = run(seed, nodes, minutes, has_tier, trace);
-            let is_other = || twice && run(seed, nodes, minutes, has_tier, None).digests != lived.digests;
-            if let Some(what) = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned())) {
-                is_broken.store(true, Ordering::Relaxed);
-                println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
-                println!(
-                    "\nto see it again:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}\n",
-                    if has_tier { " --tier" } else { "" }
-                );
-            }
-            let mut total = total.lock().expect("nothing panics under it");
-            total.0 += lived.simulated_us;
-            total.1.add(lived.counts);
+    let &Seeds { nodes, minutes, jobs, twice, has_tier, .. } = all;
+    let (started, total) = (Instant::now(), Mutex::new((0, Counts::default())));
+    let code = all.each(trace, begin, |seed, trace| {
+        let lived = run(seed, nodes, minutes, has_tier, trace);
+        let is_other = || twice && run(seed, nodes, minutes, has_tier, None).digests != lived.digests;
+        let broken = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned()));
+        if let Some(what) = &broken {
+            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
+            println!(
+                "\nto see it again:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}\n",
+                if has_tier { " --tier" } else { "" }
+            );
         }
-    };
-    std::thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
+        let mut total = total.lock().expect("nothing panics under it");
+        total.0 += lived.simulated_us;
+        total.1.add(lived.counts);
+        broken.is_none()
+    });
     let (
         simulated_us,
         Counts {
@@ -130,7 +150,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         "{} faults: {kills} kills, {cuts} cuts, {pauses} pauses, {replaced} disks lost, {damaged} logs damaged",
         kills + cuts + pauses + replaced + damaged
     );
-    if is_broken.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    code
 }
 
 impl Counts {

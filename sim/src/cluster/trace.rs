@@ -7,16 +7,20 @@ use std::io::{BufWriter, Write as _};
 use super::Cluster;
 
 /// Where the lines go.
-pub(super) type Trace = BufWriter<File>;
+pub(crate) type Trace = BufWriter<File>;
 
 impl Cluster {
     /// Writes down that a node hears or does something, if anybody wants to know.
     pub(super) fn trace(&mut self, node: usize, verb: &str, what: &dyn Debug) {
-        let Some(trace) = &mut self.trace else { return };
-        let mut line = Line(format!("{}.{:06} n{node} {verb} ", self.now_us / 1_000_000, self.now_us % 1_000_000));
-        let rest = if write!(line, "{what:?}").is_ok() { "" } else { "..." };
-        writeln!(trace, "{}{rest}", line.0).expect("the trace can be written");
+        self.trace.iter_mut().for_each(|trace| write_line(trace, self.now_us, format_args!("n{node} {verb}"), what));
     }
+}
+
+/// Writes down who does what, and when.
+pub(crate) fn write_line(trace: &mut Trace, now_us: u64, who_does: fmt::Arguments<'_>, what: &dyn Debug) {
+    let mut line = Line(format!("{}.{:06} {who_does} ", now_us / 1_000_000, now_us % 1_000_000));
+    let rest = if write!(line, "{what:?}").is_ok() { "" } else { "..." };
+    writeln!(trace, "{}{rest}", line.0).expect("the trace can be written");
 }
 
 /// Takes only the beginning of what is long: records may be a MiB.
