@@ -18,4 +18,6 @@ pub use self::seam::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogRe
 pub use crate::format::peer::PeerMessage;
 pub use crate::log::space::PrepareFailure;
 pub use crate::log::tables::{MergeJob, TableDone, TableJob};
-pub use crate::log::tier::{CatalogPart, Cut, Looked, Merge, Note, Proved, Stored, TierDone, TierJob, WriteThrough};
+pub use crate::log::tier::{
+    CatalogPart, Cut, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob, WriteThrough,
+};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use engine::event::{
-    CheckpointPart, Cut, Event, LogReadId, Looked, Merge, PrepareFailure, Proved, Stored, TableDone, TableJob, TierJob,
+    CheckpointPart, Cut, Event, LogReadId, Looked, Merge, Piece, PrepareFailure, Proved, Stored, TableDone, TableJob,
+    TierJob,
 };
 use engine::log::tables::build;
 use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
@@ -295,9 +296,9 @@ impl Disk {
             let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
             table.block(at.block, self.table_bytes(at.table, start, BLOCK_BYTES)).map_err(|error| error.to_string())
         };
-        let log = |offset: u64, len: u32| {
+        let log = |Piece { offset, len, .. }| {
             let start = usize::try_from(offset).expect("segments fit memory");
-            let bytes = self.bytes(cut.segment).get(start..start + len as usize);
+            let bytes = self.bytes(cut.segment).get(start..start + len);
             bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
         };
         cut.perform(PACKING, block, log)

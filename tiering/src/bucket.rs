@@ -24,8 +24,10 @@ use url::Url;
 
 use crate::chunk::{ChunkId, OpenChunk};
 use crate::create::{Name, Sink};
+use crate::directory::Directory;
 use crate::find::{CATALOGS, Failure, chunk_of, name};
 use crate::hedge::Usual;
+use crate::pages::PAGE_BYTES;
 
 /// What this process has asked of buckets, as they charge for it.
 #[derive(Debug)]
@@ -52,7 +54,8 @@ pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     usual: Arc<Usual>,
-    is_directory: bool,
+    /// Where it is one.
+    directory: Option<Arc<Directory>>,
 }
 
 /// A catalog or a note.
@@ -111,7 +114,7 @@ impl Bucket {
                 return Err(format!("`{text}` is none of s3://, gs://, az:// and file:"));
             }
         };
-        Ok(Self { store: made.map_err(|error| told(&error))?, prefix, usual: Arc::default(), is_directory: false })
+        Ok(Self { store: made.map_err(|error| told(&error))?, prefix, usual: Arc::default(), directory: None })
     }
 
     /// The directory that a URL names, if it names one.
@@ -132,19 +135,19 @@ impl Bucket {
         let dir: PathBuf = dir.canonicalize().map_err(|error| failed(&error))?;
         // What the log lets go of has to be on the disk.
         let store = LocalFileSystem::new_with_prefix(&dir).map_err(|error| failed(&error))?.with_fsync(true);
-        Ok(Self { is_directory: true, ..Self::over(Arc::new(store)) })
+        Ok(Self { directory: Some(Directory::at(dir)), ..Self::over(Arc::new(store)) })
     }
 
     /// Over any store, for tests.
     #[must_use]
     pub fn over(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, prefix: Path::default(), usual: Arc::default(), is_directory: false }
+        Self { store, prefix: Path::default(), usual: Arc::default(), directory: None }
     }
 
     /// Whether it is a directory, which may be empty from one moment to the next, as one is whose disk is not mounted any more.
     #[must_use]
     pub const fn is_directory(&self) -> bool {
-        self.is_directory
+        self.directory.is_some()
     }
 
     /// Whether both are one bucket or directory, whatever their prefixes.
@@ -379,9 +382,14 @@ impl Bucket {
     /// When the bucket does not answer, or does not have it.
     pub async fn part(&self, name: &str, range: Range<u64>) -> Result<Bytes, Failure> {
         let path = self.path(name);
-        let read = || {
+        let read = || async {
             count(&REQUESTS.reads);
-            self.store.get_range(&path, range.clone())
+            if let Some(directory) = self.directory.as_ref().filter(|_| range.end - range.start == PAGE_BYTES)
+                && let Some(page) = directory.page(name, range.start).await
+            {
+                return Ok(page);
+            }
+            self.store.get_range(&path, range.clone()).await
         };
         let bytes = self.usual.hedged(read).await;
         let bytes = bytes.map_err(|error| failure(name, &error))?;
@@ -394,6 +402,11 @@ impl Bucket {
 impl Sink for Bucket {
     async fn put_new(&self, name: &str, object: Bytes) -> Result<Name, Failure> {
         count(&REQUESTS.writes);
+        if let Some(directory) = &self.directory
+            && let Some(created) = directory.create(name, &object).await
+        {
+            return created.map_err(|error| Failure::NotNow(format!("{name}: {error}")));
+        }
         match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(Name::Free),
             Err(Error::AlreadyExists { .. }) => Ok(Name::Taken),

@@ -11,6 +11,8 @@ pub mod bucket;
 mod chunk;
 mod create;
 #[cfg(feature = "bucket")]
+mod directory;
+#[cfg(feature = "bucket")]
 pub mod disk_cache;
 mod find;
 #[cfg(feature = "bucket")]

@@ -172,7 +172,7 @@ impl Pages {
     }
 }
 
-const PAGE_LEN: usize = 1 << 20;
+pub(crate) const PAGE_LEN: usize = 1 << 20;
 /// Whoever makes chunks shares the processors with whoever appends.
 const ZSTD_LEVEL: i32 = 1;
 /// A page that would lose no more than one byte in so many stays as it is: each read would pay for that little.

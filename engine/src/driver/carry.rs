@@ -516,7 +516,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             Effect::Tier(job) => {
                 let tier = self.seat.shared.tier.as_ref().expect("only a shard with a tier asks for it");
                 let inbox = Arc::clone(self.seat.inbox());
-                tier.give(TierOrder::new(self.seat.shard, job, self.files.log().clone(), inbox));
+                tier.give(TierOrder::new(self.seat.shard, job, &self.files, inbox));
             }
             Effect::Pause => self.ended.push(Completion::Event(Event::Resumed)),
             Effect::PrepareSegment { segment, recycled, header } => {

@@ -273,6 +273,11 @@ impl SegmentFiles {
         &self.dir
     }
 
+    /// Whether they are written past the kernel's cache.
+    pub(super) const fn is_direct(&self) -> bool {
+        self.direct
+    }
+
     /// Takes the file of a segment that is ready to be written.
     pub(super) fn add(&mut self, segment: SegmentNo, file: SegmentFile) {
         self.to_write.insert(segment, Arc::new(file));

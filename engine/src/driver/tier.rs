@@ -15,11 +15,12 @@ use rustix::io::Errno;
 use table::{BlockAt, Table, TableId};
 use tiering::{Failure, Packing};
 
-use super::files::LogDir;
+use super::files::{For, LogDir, SegmentFiles, open_log_file};
 use super::mailbox::Inbox;
 use super::tables::ReadAhead;
-use crate::event::{Cut, Event, Stored, TierDone, TierJob};
+use crate::event::{Cut, Event, Piece, Stored, TierDone, TierJob};
 use crate::log::SegmentNo;
+use crate::log::buffer::BufferPool;
 
 /// Takes orders of all shards. Called on their threads, so it never waits.
 #[derive(Clone)]
@@ -33,6 +34,8 @@ pub struct TierOrder {
     /// What.
     pub job: TierJob,
     log: LogDir,
+    /// Whether that is written past the kernel's cache.
+    is_direct: bool,
     inbox: Arc<Inbox>,
     is_done: bool,
 }
@@ -56,8 +59,8 @@ impl Debug for TierDesk {
 }
 
 impl TierOrder {
-    pub(super) const fn new(shard: ShardId, job: TierJob, log: LogDir, inbox: Arc<Inbox>) -> Self {
-        Self { shard, job, log, inbox, is_done: false }
+    pub(super) fn new(shard: ShardId, job: TierJob, files: &SegmentFiles, inbox: Arc<Inbox>) -> Self {
+        Self { shard, job, log: files.log().clone(), is_direct: files.is_direct(), inbox, is_done: false }
     }
 
     /// Makes the object of a [`TierJob::Store`]. Reads files: takes long.
@@ -65,7 +68,8 @@ impl TierOrder {
     /// # Errors
     /// When a file cannot be read, or is damaged.
     pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
-        let segment = File::open(self.log.segment(cut.segment)).map_err(|error| self.failed(&error))?;
+        let path = self.log.segment(cut.segment);
+        let segment = File::open(&path).map_err(|error| self.failed(&error))?;
         let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
         let block = |table: &Table, at: BlockAt| {
             let open = tables.iter().position(|(id, _)| *id == at.table);
@@ -79,8 +83,17 @@ impl TierOrder {
             );
             open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.failed(&error))
         };
-        let part = |offset, len: u32| {
-            let mut bytes = vec![0; len as usize];
+        let direct = self.is_direct.then(|| open_log_file(&path, true, For::Reads).ok()).flatten();
+        let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
+        let part = |Piece { offset, len, is_read_once }| {
+            // To go through the kernel's cache takes more than all else that is done with it.
+            if let Some(direct) = direct.as_ref().filter(|_| is_read_once && len <= DIRECT_BYTES_MAX) {
+                let mut buffer = buffers.take();
+                if direct.read_exact_at(&mut buffer.as_mut_slice()[..len], offset).is_ok() {
+                    return Ok(Some(Bytes::from_owner(buffer).slice(..len)));
+                }
+            }
+            let mut bytes = vec![0; len];
             for _ in 0..READS {
                 match segment.read_exact_at(&mut bytes, offset) {
                     Ok(()) => return Ok(Some(Bytes::from(bytes))),
@@ -132,6 +145,8 @@ impl Drop for TierOrder {
     }
 }
 
+/// The longest batch, and what is in between.
+const DIRECT_BYTES_MAX: usize = 3 << 20;
 /// How often a part of the log is read that the device does not give back, and the pause between.
 const READS: usize = 3;
 const READ_PAUSE: Duration = Duration::from_millis(300);

@@ -82,6 +82,17 @@ impl Proved {
     }
 }
 
+/// Whole blocks of a segment that a chunk is made of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Piece {
+    /// Where in its file.
+    pub offset: u64,
+    /// How many bytes.
+    pub len: usize,
+    /// No other chunk has any use for it.
+    pub is_read_once: bool,
+}
+
 /// Chunks of a group that are to be one, or one that is to be smaller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merge {

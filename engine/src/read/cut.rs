@@ -12,7 +12,7 @@ use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, Packing, merge, name, n
 
 use crate::format::extent::prove_from;
 use crate::format::frame::{FrameHeader, LOST};
-use crate::log::tier::{Cut, Merge, Stored, WriteThrough};
+use crate::log::tier::{Cut, Merge, Piece, Stored, WriteThrough};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::cut::rows::Rows;
 use crate::read::cut::sorted::{Sorted, span_of};
@@ -60,8 +60,8 @@ impl WriteThrough {
 }
 
 impl Cut {
-    /// Gathers the frames, with the blocks of tables that `block` gives and the parts of the segment that `log` gives: an offset and a
-    /// length, both whole blocks; none when the device does not give it back. Returns what its group is to be told once the object is stored,
+    /// Gathers the frames, with the blocks of tables that `block` gives and the parts of the segment that `log` gives,
+    /// or none when the device does not give it back. Returns what its group is to be told once the object is stored,
     /// and the object.
     ///
     /// # Errors
@@ -70,7 +70,7 @@ impl Cut {
         &self,
         packing: Packing,
         block: impl FnMut(&Table, BlockAt) -> Result<Block, String>,
-        mut log: impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
+        mut log: impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<(Stored, Vec<u8>), String> {
         let mut rows = Rows::new(self, packing, block);
         let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
@@ -125,7 +125,7 @@ impl Cut {
         chunk: &mut ChunkBuilder,
         row: &Row,
         sorted: &Sorted,
-        log: &mut impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
+        log: &mut impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<Put, String> {
         let lent = self.lent.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
         // What nobody has is looked for here once more.
@@ -136,7 +136,7 @@ impl Cut {
         let (frames, put) = match sorted.frames_of(row) {
             Some(frames) => (frames, Put::All),
             None => {
-                let piece = self.piece(span_of(row), log)?;
+                let piece = self.piece(span_of(row), is_by_itself(row), log)?;
                 match piece.clone().and_then(|piece| frames_of(row, piece, self.geometry, &mut u32::MAX.clone())) {
                     Some(frames) => (frames, Put::All),
                     None if lent.is_some() => (remains_of(row, piece, self.geometry), Put::Remains),
@@ -161,13 +161,20 @@ impl Cut {
     fn piece(
         &self,
         part: Range<u64>,
-        log: &mut impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
+        is_read_once: bool,
+        log: &mut impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<Option<(Lsn, Bytes)>, String> {
         let (start, end) =
             (part.start - part.start % BLOCK_BYTES as u64, part.end.next_multiple_of(BLOCK_BYTES as u64));
-        let piece = log(start, u32::try_from(end - start).expect("a row is a few MiB"))?;
+        let piece =
+            log(Piece { offset: start, len: usize::try_from(end - start).expect("a row is a few MiB"), is_read_once })?;
         Ok(piece.map(|piece| (self.base().plus(start), piece)))
     }
+}
+
+/// Whether a row is long, and has hardly anything of others in between.
+const fn is_by_itself(row: &Row) -> bool {
+    row.frames_bytes >= BY_ITSELF_BYTES_MIN && row.frames_bytes >= row.span_bytes - row.span_bytes / 8
 }
 
 /// What has gone into a chunk of a row.
@@ -199,3 +206,5 @@ pub(crate) fn row_of(frame: &FrameHeader) -> Row {
 
 /// Frames of small streams that are picked out of the log in one pass. With what says where they belong they take up to four times as much.
 const SORTED_BYTES: usize = 8 << 20;
+/// Shorter pieces take so long one by one that it is better to have them read ahead.
+const BY_ITSELF_BYTES_MIN: u32 = 512 << 10;

@@ -402,9 +402,9 @@ impl Rig {
                     table.block(at.block, &tables[&at.table][offset..offset + 4096]).map_err(|e| e.to_string())
                 };
                 let all = cut.one_by_one(|cut| {
-                    let log = |offset: u64, len: u32| {
-                        self.cut_bytes += u64::from(len);
-                        Ok(Some(segments[&cut.segment][offset as usize..][..len as usize].to_vec().into()))
+                    let log = |Piece { offset, len, .. }| {
+                        self.cut_bytes += len as u64;
+                        Ok(Some(segments[&cut.segment][offset as usize..][..len].to_vec().into()))
                     };
                     let (stored, object) = cut.perform(self.packing, block, log).expect("nothing is damaged");
                     if stored.chunk.is_some() {

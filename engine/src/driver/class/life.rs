@@ -234,7 +234,7 @@ impl Life {
             Effect::Table(job) => self.give_tables(job),
             Effect::Tier(job) => {
                 let (desk, shard) = &self.tier;
-                desk.give(TierOrder::new(*shard, job, self.log().clone(), Arc::clone(&self.inbox)));
+                desk.give(TierOrder::new(*shard, job, &self.files, Arc::clone(&self.inbox)));
             }
             Effect::Pause => self.tell(Event::Resumed),
             Effect::PrepareSegment { segment, recycled, header } => self.prepare(segment, recycled, header)?,

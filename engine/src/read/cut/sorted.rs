@@ -9,7 +9,7 @@ use table::Row;
 
 use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
-use crate::log::tier::Cut;
+use crate::log::tier::{Cut, Piece};
 use crate::read::walk::{Step, Walk};
 use crate::read::whole::whole_row;
 
@@ -22,7 +22,7 @@ impl Sorted {
     pub(super) fn of(
         cut: &Cut,
         rows: &[Row],
-        log: &mut impl FnMut(u64, u32) -> Result<Option<Bytes>, String>,
+        log: &mut impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<Self, String> {
         let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(Self::default()) };
         let is_wanted = |stream: StreamId| rows.binary_search_by_key(&stream, |row| row.key.stream).is_ok();
@@ -34,7 +34,7 @@ impl Sorted {
                 |two: &[Range<u64>]| two[1].start - two[0].end <= GAP_BYTES && two[1].end - start <= PIECE_BYTES;
             let (near, later) = rest.split_at(1 + rest.windows(2).take_while(|two| is_near(two)).count());
             rest = later;
-            let Some((at, piece)) = cut.piece(*start..near[near.len() - 1].end, log)? else { continue };
+            let Some((at, piece)) = cut.piece(*start..near[near.len() - 1].end, false, log)? else { continue };
             for span in near {
                 let within = (Lsn(base.0 + span.start), Lsn(base.0 + span.end));
                 let mut walk =
