@@ -3,6 +3,7 @@
 mod waiting;
 
 use bytes::Bytes;
+use model::limits::BATCH_RECORDS_MAX;
 use model::mutation::{Mutation, planted};
 use model::{Failure, Position};
 use replication::ReplicaId;
@@ -605,6 +606,9 @@ impl Shard {
         let few = read.limits.batches == 1 && read.limits.count.is_some_and(|c| c <= FEW_RECORDS);
         let bytes_max =
             if few { FEW_BYTES } else { PIECE_BYTES.min(read.limits.batches.max(1) as u64 * BATCH_PIECE_BYTES) };
+        // Of small records an answer holds far less than that.
+        let records_max = (read.limits.batches.max(1) * BATCH_RECORDS_MAX) as u64;
+        let unwanted = read.next.saturating_add(records_max.min(read.limits.count.unwrap_or(u64::MAX)));
         let segment = self.geometry.segment(from);
         let mut end = from.plus(1);
         for (at, entry) in spans.enumerate() {
@@ -612,7 +616,7 @@ impl Shard {
             let near = (entry.lsn >= from || at == 0)
                 && entry.lsn.0 <= end.0 + GAP_BYTES
                 && entry.end().0 <= from.0 + bytes_max;
-            if at > 0 && (!near || self.geometry.segment(entry.lsn) != segment) {
+            if at > 0 && (!near || entry.first_seq_num >= unwanted || self.geometry.segment(entry.lsn) != segment) {
                 break;
             }
             end = entry.end().max(end);

@@ -277,3 +277,14 @@ fn a_span_without_the_records_that_it_should_have_is_damage_and_no_endless_searc
     assert!(what.contains("records of stream `s`") && what.contains("from 0 on are damaged"), "{what}");
     assert_eq!(numbers(rig.ask(Op::Read(from("s", 1, few)))), [1], "the others are there");
 }
+
+#[test]
+fn no_more_is_read_from_the_device_than_an_answer_holds_records() {
+    let mut rig = rig(1);
+    for _ in 0..60 {
+        rig.append("small", &[&[7; 100][..]; 1000]);
+    }
+    assert_eq!(rig.read_all("small", 0).len(), 60_000);
+    let written = rig.shard.stats.extent_bytes_total;
+    assert!(rig.read_bytes < 2 * written, "{} bytes were read of {written}", rig.read_bytes);
+}

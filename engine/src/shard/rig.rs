@@ -128,6 +128,8 @@ pub(crate) struct Rig {
     pub(crate) packing: tiering::Packing,
     /// Of the log, read to make chunks.
     pub(crate) cut_bytes: u64,
+    /// And for all else.
+    pub(crate) read_bytes: u64,
     /// What other replicas were told.
     pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
     known: tiering::Known,
@@ -247,6 +249,7 @@ impl Rig {
             tier_is_away: false,
             packing: tiering::Packing::default(),
             cut_bytes: 0,
+            read_bytes: 0,
             to_peers: vec![],
             known: tiering::Known::default(),
             making: None,
@@ -296,6 +299,7 @@ impl Rig {
                     self.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
                 }
                 Effect::ReadLog { id, segment, offset, len } => {
+                    self.read_bytes += u64::from(len);
                     let bytes = self.disk.segments[&segment][offset as usize..][..len as usize].to_vec();
                     self.step(Event::LogRead { id, result: Ok(bytes.into()) });
                 }
