@@ -97,16 +97,17 @@ impl PagesBuilder {
 impl Compression {
     /// A page as it is stored, unless that is as it is.
     fn pack(self, page: &[u8]) -> Option<Vec<u8>> {
-        let shorter = |bytes: &[u8]| {
-            let packed = zstd::bulk::compress(bytes, ZSTD_LEVEL).ok();
-            packed.filter(|packed| packed.len() < bytes.len() - bytes.len() / SAVED_PART_MIN)
+        let mut zstd = match self {
+            Self::Zstd => zstd::bulk::Compressor::new(ZSTD_LEVEL).ok()?,
+            Self::None => return None,
+        };
+        let mut shorter = |bytes: &[u8]| {
+            zstd.compress(bytes).ok().filter(|packed| packed.len() < bytes.len() - bytes.len() / SAVED_PART_MIN)
         };
         // Much is sealed or compressed by whoever appends it. A few looks say so, in a small part of the time.
         let mut samples = page.chunks(SAMPLED_BYTES).map(|part| &part[..part.len().min(SAMPLE_BYTES)]);
-        match self {
-            Self::Zstd if page.len() <= SAMPLED_BYTES || samples.any(|it| shorter(it).is_some()) => shorter(page),
-            Self::Zstd | Self::None => None,
-        }
+        let may_shrink = page.len() <= SAMPLED_BYTES || samples.any(|it| shorter(it).is_some());
+        may_shrink.then(|| shorter(page)).flatten()
     }
 }
 

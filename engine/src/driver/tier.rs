@@ -12,7 +12,7 @@ use bytes::Bytes;
 use model::ShardId;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use table::{BlockAt, Table, TableId};
+use table::{Block, BlockAt, Table, TableId};
 use tiering::{Failure, Packing};
 
 use super::files::{For, LogDir, SegmentFiles, open_log_file};
@@ -70,19 +70,6 @@ impl TierOrder {
     pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
         let path = self.log.segment(cut.segment);
         let segment = File::open(&path).map_err(|error| self.failed(&error))?;
-        let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
-        let block = |table: &Table, at: BlockAt| {
-            let open = tables.iter().position(|(id, _)| *id == at.table);
-            let open = open.map_or_else(
-                || {
-                    let file = File::open(self.log.table(at.table))?;
-                    tables.push((at.table, ReadAhead::new(file)));
-                    Ok(tables.len() - 1)
-                },
-                Ok,
-            );
-            open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.failed(&error))
-        };
         let direct = self.is_direct.then(|| open_log_file(&path, true, For::Reads).ok()).flatten();
         let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
         let part = |Piece { offset, len, is_read_once }| {
@@ -108,7 +95,32 @@ impl TierOrder {
         if let Ok(done) = File::open(self.log.segment(SegmentNo(cut.segment.0.saturating_sub(2)))) {
             let _ = fadvise(&done, 0, None, Advice::DontNeed);
         }
-        cut.perform(packing, block, part)
+        cut.perform(packing, self.blocks(), part)
+    }
+
+    /// See [`Cut::following`]. Reads files.
+    ///
+    /// # Errors
+    /// When one cannot be read, or is damaged.
+    pub fn following(&self, cut: &Cut, packing: Packing) -> Result<Option<Cut>, String> {
+        cut.following(packing, self.blocks())
+    }
+
+    /// What reads blocks of tables.
+    fn blocks(&self) -> impl FnMut(&Table, BlockAt) -> Result<Block, String> {
+        let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
+        move |table: &Table, at: BlockAt| {
+            let open = tables.iter().position(|(id, _)| *id == at.table);
+            let open = open.map_or_else(
+                || {
+                    let file = File::open(self.log.table(at.table))?;
+                    tables.push((at.table, ReadAhead::new(file)));
+                    Ok(tables.len() - 1)
+                },
+                Ok,
+            );
+            open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.failed(&error))
+        }
     }
 
     fn failed(&self, error: &io::Error) -> String {

@@ -15,7 +15,7 @@ use crate::format::place::{Geometry, SegmentNo};
 /// Something to do with the tier.
 #[derive(Debug, Clone)]
 pub enum TierJob {
-    /// Make chunks of this and store them, as far as it has names for them ([`Cut::behind`]). One job at a time for each group.
+    /// Make chunks of this and store them, as far as it has names for them ([`Cut::following`]). One job at a time for each group.
     Store(Cut),
     /// Read frames of a stream, for the read with this number.
     Read(u64, Wanted),

@@ -98,12 +98,31 @@ impl Cut {
         Ok((Stored { chunk, next, damaged, lacks_damaged }, object))
     }
 
-    /// The next chunk of the same job, behind what this one has come to. It may be made while this one is on its way.
-    #[must_use]
-    pub fn behind(&self, stored: &Stored) -> Option<Self> {
-        let after = stored.next.filter(|_| stored.damaged.is_none() && self.names_count > 1)?;
+    /// The next chunk of the same job, unless this one meets damage: both may be made at the same time. See [`Cut::perform`] for `block`.
+    ///
+    /// # Errors
+    /// What that says.
+    pub fn following(
+        &self,
+        packing: Packing,
+        block: impl FnMut(&Table, BlockAt) -> Result<Block, String>,
+    ) -> Result<Option<Self>, String> {
+        let (mut rows, mut last) = (Rows::new(self, packing, block), None);
+        while let Some(row) = rows.take(SORTED_BYTES)?.last() {
+            last = Some(row.key);
+        }
+        Ok(last.filter(|_| rows.has_more()).and_then(|last| self.behind(last)))
+    }
+
+    fn behind(&self, last: Key) -> Option<Self> {
         let id = ChunkId { number: self.id.number + 1, ..self.id };
-        Some(Self { after: Some(after), id, names_count: self.names_count - 1, lent: None, ..self.clone() })
+        (self.names_count > 1).then(|| Self {
+            after: Some(last),
+            id,
+            names_count: self.names_count - 1,
+            lent: None,
+            ..self.clone()
+        })
     }
 
     /// Does all of the job, one chunk after the other: `store` makes one and stores it. What was stored before a failure counts.
@@ -111,11 +130,12 @@ impl Cut {
     /// # Errors
     /// When the first one fails.
     pub fn one_by_one(&self, mut store: impl FnMut(&Self) -> Result<Stored, String>) -> Result<Vec<Stored>, String> {
+        let behind = |cut: &Self, stored: &Stored| cut.behind(stored.next.filter(|_| stored.damaged.is_none())?);
         let mut all = vec![store(self)?];
-        let mut next = self.behind(&all[0]);
+        let mut next = behind(self, &all[0]);
         while let Some((cut, Ok(stored))) = next.as_ref().map(|cut| (cut, store(cut))) {
             all.push(stored);
-            next = cut.behind(&stored);
+            next = behind(cut, &stored);
         }
         Ok(all)
     }

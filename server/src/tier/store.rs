@@ -1,4 +1,5 @@
-//! Stores what a group has in a segment. Its chunks are made one after the other, and are on their way together: a bucket takes each slowly, and many at a time.
+//! Stores what a group has in a segment. Its chunks are made together and are on their way together, as far as there is memory: one thread makes less than
+//! a stream may get, and a bucket takes each slowly, and many at a time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,7 +8,7 @@ use engine::driver::TierOrder;
 use engine::event::{Cut, Stored, TierDone};
 use model::ShardId;
 use tiering::{Packing, create, name};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{Room, aside};
 
@@ -29,46 +30,64 @@ impl Cutting {
     }
 }
 
+/// A chunk among those of its job.
+struct Turn {
+    memory: OwnedSemaphorePermit,
+    /// Is told the next one, before this one is made.
+    following: oneshot::Sender<Option<Cut>>,
+    /// Whether the one before has come to where this one begins,
+    before: Option<oneshot::Receiver<bool>>,
+    /// and the same for the next.
+    is_whole: oneshot::Sender<bool>,
+}
+
 impl Room {
-    pub(super) async fn store(self: Arc<Self>, first: Cut, mut order: TierOrder) {
-        let (group, packing) = (first.group, self.packing);
-        let (mut next, mut puts, mut unmade) = (Some(first), Vec::new(), None);
+    pub(super) async fn store(self: Arc<Self>, first: Cut, order: TierOrder) {
+        let (group, order) = (first.group, Arc::new(order));
+        let (mut next, mut chunks, mut before) = (Some(first), Vec::new(), None);
         while let Some(cut) = next.take() {
-            let mut memory = self.cutting.take(order.shard, packing).await;
-            let making = aside(move || (order.cut(&cut, packing), order, cut));
-            // Otherwise its order has failed.
-            let Some((made, back, cut)) = making.await else { return };
-            order = back;
-            match made {
-                Ok((stored, mut object)) => {
-                    if object.len() < object.capacity() / 2 {
-                        object.shrink_to_fit();
-                    }
-                    // What has failed is not made up for by more of the same.
-                    next = cut.behind(&stored).filter(|_| self.trouble.takes());
-                    let kept = memory.split(object.capacity().div_ceil(1 << 20)).unwrap_or(memory);
-                    puts.push(tokio::spawn(Arc::clone(&self).put(cut, stored, object, kept)));
-                }
-                Err(why) => unmade = Some(why),
-            }
+            let memory = self.cutting.take(order.shard, self.packing).await;
+            let ((following, planned), (is_whole, was_whole)) = (oneshot::channel(), oneshot::channel());
+            let turn = Turn { memory, following, before: before.replace(was_whole), is_whole };
+            chunks.push(tokio::spawn(Arc::clone(&self).make(Arc::clone(&order), cut, turn)));
+            // What has failed is not made up for by more of the same.
+            next = planned.await.ok().flatten().filter(|_| self.trouble.takes());
         }
         // All of them end first: behind this nobody knows that they are under way.
         let mut results = Vec::new();
-        for put in puts {
-            results.push(put.await.unwrap_or_else(|error| Err(error.to_string())));
+        for chunk in chunks {
+            results.push(chunk.await.unwrap_or_else(|error| Err(error.to_string())));
         }
-        results.extend(unmade.map(Err));
         let all = results[0].clone().map(|_| results.into_iter().map_while(Result::ok).collect());
-        order.done(TierDone::Stored(group, all));
+        // Otherwise a thread has panicked with it, and it has failed.
+        if let Some(order) = Arc::into_inner(order) {
+            order.done(TierDone::Stored(group, all));
+        }
     }
 
-    async fn put(
-        self: Arc<Self>,
-        cut: Cut,
-        stored: Stored,
-        object: Vec<u8>,
-        _memory: OwnedSemaphorePermit,
-    ) -> Result<Stored, String> {
+    async fn make(self: Arc<Self>, order: Arc<TierOrder>, cut: Cut, turn: Turn) -> Result<Stored, String> {
+        let (Turn { mut memory, following, before, is_whole }, packing) = (turn, self.packing);
+        let making = aside(move || {
+            // What cannot be read for that cannot be read for the chunk either.
+            let _ = following.send(order.following(&cut, packing).ok().flatten());
+            order.cut(&cut, packing).map(|made| (made, cut))
+        });
+        let ((stored, mut object), cut) = making.await.ok_or("there is no thread to make a chunk")??;
+        if let Some(before) = before
+            && before.await != Ok(true)
+        {
+            return Err("the chunk before it ends elsewhere".to_owned());
+        }
+        let _ = is_whole.send(stored.damaged.is_none());
+        if object.len() < object.capacity() / 2 {
+            object.shrink_to_fit();
+        }
+        let spare_mib = memory.num_permits().saturating_sub(object.capacity().div_ceil(1 << 20));
+        drop(memory.split(spare_mib));
+        self.put(cut, stored, object).await
+    }
+
+    async fn put(&self, cut: Cut, stored: Stored, object: Vec<u8>) -> Result<Stored, String> {
         if let Some((key, _)) = cut.lent.filter(|_| stored.lacks_damaged) {
             tracing::error!(
                 "records from {} on of stream {} in group {} are damaged in segment {:016x}.seg, some of which no replica has: the tier \
