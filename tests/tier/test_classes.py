@@ -279,3 +279,47 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
             while not (records := raw_http.read_batch(reader.read_frame()[1])["records"]):
                 pass
             assert (records[-1]["seq_num"], records[-1]["body"]) == (seq_num, b"last")
+
+
+def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tmp_path):
+    shards, more = ["standard", "standard-1", "standard-2"], ["--class-shards", "3"]
+    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
+        basin = basin_of(cluster.nodes[0], "standard")
+        counts = lambda: [[metric(node, "streams", shard) for node in cluster.nodes] for shard in shards]
+        old = basin.create_stream(name="old")
+        with Writers(old, cluster.nodes) as writers:
+            for number, node in enumerate(cluster.nodes):
+                assert not list(tmp_path.glob("bucket/journal/standard-*")), "not before all nodes have them"
+                assert node.terminate() == 0
+                node.arguments += more
+                node.spawn()
+                cluster.wait()
+                writers.go_on()
+                for n in range(4 if number < 2 else 0):
+                    wait_for("it is created", 30, lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201))
+        writers.prove(old)
+        all_names = [f"s{n:02}" for n in range(40)]
+        for name in all_names:
+            wait_for("it is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
+        is_spread = lambda: all(sum(map(bool, line)) == 1 for line in [*counts(), *zip(*counts())])
+        wait_for("each node has one", 60, is_spread)
+        assert sum(map(sum, counts())) == 49 and names(basin, "?prefix=s") == (all_names, False)
+
+        # Each stream is found through each node, also when the owner of its shard is lost.
+        lost = cluster.nodes[counts()[2].index(max(counts()[2]))]
+        left = [node for node in cluster.nodes if node is not lost]
+        for name in all_names:
+            assert again(basin.stream(name), lost).append(name).status == 200
+        lost.kill()
+        for name, node in zip(all_names, itertools.cycle(left)):
+            assert bodies(again(basin.stream(name), node)) == [name]
+
+        lowered = subprocess.run([millrace_process.binary(), "serve", "--data", lost.data, *lost.arguments[:-2]], capture_output=True, text=True, timeout=60, check=False)
+        assert lowered.returncode == 2 and "say --class-shards 3" in lowered.stderr, lowered
+        lost.spawn()
+        cluster.wait()
+        wait_for("each node has one again", 60, is_spread)
+        assert basin.send("DELETE", f"/basins/{basin.name}").status == 202
+        wait_for("the basin is gone", 60, lambda: basin.send("GET", f"/basins/{basin.name}").status == 404)
+        wait_for("it has taken all along", 30, lambda: sum(map(sum, counts())) == 0)
+        assert not any("does not know" in node.log_end() for node in cluster.nodes)
