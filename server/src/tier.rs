@@ -1,5 +1,6 @@
 //! The tier's part of the process: takes what shards ask of it, on threads of its own, and has the bucket do it.
 
+mod behind;
 mod claim;
 pub(crate) mod contents;
 mod journal;
@@ -22,15 +23,16 @@ use tiering::disk_cache::DiskCache;
 use tiering::journal::{FETCH_BYTES_MAX, Place};
 use tiering::shelf::Shelf;
 use tiering::zones::{LATE_MIB_MAX, Zones};
-use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, create, name};
+use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, name};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::peers::identity::random;
 use crate::settings::Settings;
+use crate::tier::behind::{Sender, aside};
 pub(crate) use crate::tier::claim::Claim;
 use crate::tier::contents::{PARTS, class_shards_count, for_each};
 use crate::tier::store::Cutting;
@@ -42,6 +44,21 @@ type Writers = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
 /// Ends its threads without waiting for a bucket that does not answer.
 struct Threads(Option<Runtime>);
+
+impl Threads {
+    /// Each of them does `begin` first.
+    fn start(name: &str, begin: fn()) -> Result<Self, String> {
+        let mut threads = Builder::new_multi_thread();
+        let started = threads.worker_threads(THREADS).thread_name(name).on_thread_start(begin).enable_all().build();
+        started
+            .map(|runtime| Self(Some(runtime)))
+            .map_err(|error| format!("cannot start the threads of the tier: {error}"))
+    }
+
+    const fn runtime(&self) -> &Runtime {
+        self.0.as_ref().expect("they end with this")
+    }
+}
 
 impl Drop for Threads {
     fn drop(&mut self) {
@@ -55,6 +72,7 @@ pub(crate) struct Tier {
     bucket: Bucket,
     express: Vec<Bucket>,
     threads: Threads,
+    sender: Sender,
     /// It has answered.
     is_there: bool,
     /// Its name, if it has said it.
@@ -82,11 +100,11 @@ impl Tier {
                 settings.tier_express
             ));
         }
-        let threads = Builder::new_multi_thread().worker_threads(THREADS).thread_name("tier").enable_all().build();
-        let threads = threads.map_err(|error| format!("cannot start the threads of the tier: {error}"))?;
+        let (threads, sender) = (Threads::start("tier", || ())?, Sender::open(&settings.tier).map_err(refused)?);
+        let runtime = threads.runtime();
         let random = format!("{:016x}", u64::from_le_bytes(random().map_err(|error| error.to_string())?));
         let probe = format!("probe/{random}");
-        let is_there = |bucket: &Bucket| match threads.block_on(bucket.probe(&probe)) {
+        let is_there = |bucket: &Bucket| match runtime.block_on(bucket.probe(&probe)) {
             Ok(()) => Ok(true),
             Err(Unfit::Lies(why)) => Err(why),
             Err(Unfit::Unreachable(why)) => {
@@ -98,15 +116,15 @@ impl Tier {
             is_there(zone).map_err(|why| format!("tier-express is `{}`: {why}", settings.tier_express))?;
         }
         let is_there = is_there(&bucket).map_err(refused)?;
-        let used_count = if is_there { threads.block_on(class_shards_count(&bucket)).unwrap_or(0) } else { 0 };
+        let used_count = if is_there { runtime.block_on(class_shards_count(&bucket)).unwrap_or(0) } else { 0 };
         if used_count > settings.class_shards {
             return Err(format!(
                 "class-shards is {}, and streams of this tier are in {used_count} shards of a class: say --class-shards {used_count}, or more",
                 settings.class_shards
             ));
         }
-        let place = if is_there { threads.block_on(bucket.place(&random)).ok() } else { None };
-        Ok(Some(Self { url: settings.tier.clone(), bucket, express, threads: Threads(Some(threads)), is_there, place }))
+        let place = if is_there { runtime.block_on(bucket.place(&random)).ok() } else { None };
+        Ok(Some(Self { url: settings.tier.clone(), bucket, express, threads, sender, is_there, place }))
     }
 
     /// The name of the place, which all nodes of a cluster have to share. `None` when it does not answer.
@@ -125,8 +143,8 @@ impl Tier {
         is_alone: bool,
         trouble: Arc<Trouble>,
     ) -> Result<(TierDesk, JournalDesk), String> {
-        let Self { url, bucket, express, threads, is_there, place: _ } = self;
-        let runtime = threads.0.as_ref().expect("they end with the tier");
+        let Self { url, bucket, express, threads, sender, is_there, place: _ } = self;
+        let runtime = threads.runtime();
         // One that is away was waited for already. Whoever stores first looks whose it is.
         match if is_there { runtime.block_on(claim.check(&bucket)) } else { Ok(()) } {
             Err(Failure::Lost(why)) if is_alone || runtime.block_on(claim.was_ours(&bucket)).unwrap_or(false) => {
@@ -149,6 +167,7 @@ impl Tier {
             strays_age: Duration::from_secs(settings.tier_strays_age_secs),
             notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
             readers: Semaphore::new(READS_MIB_MAX),
+            sender,
             stores: Turns::new(STORES_MAX),
             cutting: Cutting::default(),
             writers: Writers::default(),
@@ -156,11 +175,10 @@ impl Tier {
         let threads = Arc::new(threads);
         let journals = JournalDesk::new(room.journals.keys().copied().collect(), {
             let (room, threads) = (Arc::clone(&room), Arc::clone(&threads));
-            move |group, begin, dir| room.open_journal(threads.0.as_ref().expect("they are kept"), (group, begin), dir)
+            move |group, begin, dir| room.open_journal(threads.runtime(), (group, begin), dir)
         });
         let desk = TierDesk::new(move |order| {
-            let Some(runtime) = &threads.0 else { return };
-            let room = Arc::clone(&room);
+            let (runtime, room) = (threads.runtime(), Arc::clone(&room));
             match order.job.clone() {
                 TierJob::Know(group, change) => {
                     let has_records = match &change {
@@ -203,6 +221,7 @@ struct Room {
     notes_age: Duration,
     /// For reads, by their size.
     readers: Semaphore,
+    sender: Sender,
     /// For chunks on their way there, which are large.
     stores: Turns,
     cutting: Cutting,
@@ -235,7 +254,7 @@ impl Room {
         let compression = self.packing.compression;
         let made = aside(move || merge.perform(compression, objects)).await;
         let (chunk, object) = made.ok_or_else(|| Failure::NotNow("no thread".to_owned()))?.map_err(Failure::Lost)?;
-        self.stores.take(create(bucket, &name(group, id), object.into())).await?;
+        self.stores.take(self.sender.create(name(group, id), object.into())).await?;
         Ok(chunk)
     }
 
@@ -406,18 +425,6 @@ pub(crate) fn open_express(urls: &str) -> Result<Vec<Bucket>, String> {
     urls.into_iter().map(|url| Bucket::open(url).map_err(|why| format!("tier-express names `{url}`: {why}"))).collect()
 }
 
-/// Does something that takes long on a thread of its own, behind whoever appends. `None` when there is no thread to be had, or it panicked.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (done, result) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("tier-chunk".to_owned()).spawn(move || {
-        // On Linux that is a thread's own matter. Where it may not be nice, it is not.
-        let _ = rustix::process::nice(NICE);
-        done.send(work())
-    });
-    thread.ok()?;
-    result.await.ok()
-}
-
 /// Memory that a tier takes at most: what is kept of it, and where on disk, what is read, and a chunk that each shard has under way.
 pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     if settings.tier.is_empty() {
@@ -437,7 +444,6 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
 
 /// They wait for the bucket most of the time, and otherwise compare and copy.
 const THREADS: usize = 2;
-const NICE: i32 = 10;
 /// What reads of the tier take at a time, over all shards: their frames, and a page. More of them wait.
 const READS_MIB_MAX: usize = 128;
 /// One that takes longer is given up. Each request of it has 10 s.

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use engine::driver::TierOrder;
 use engine::event::{Cut, Stored, TierDone};
 use model::ShardId;
-use tiering::{Packing, create, name};
+use tiering::{Packing, name};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::{Room, aside};
+use super::Room;
+use super::behind::aside;
 
 /// Memory for chunks that are made of logs or on their way, by shard, in MiB. Without any, the next one waits.
 #[derive(Default)]
@@ -100,7 +101,7 @@ impl Room {
         }
         if stored.chunk.is_some() {
             let name = name(cut.group, cut.id);
-            let put = self.stores.take(self.storing(create(self.shelf.bucket(), &name, object.into()))).await;
+            let put = self.stores.take(self.storing(self.sender.create(name, object.into()))).await;
             put.map_err(|failure| format!("the tier: {failure}"))?;
             self.claim.use_it();
         }
