@@ -1,5 +1,6 @@
 """Starts and stops the real `millrace` on a free loopback port and a data directory. `MILLRACE_BIN` names the binary."""
 
+import collections
 import os
 import pathlib
 import re
@@ -20,11 +21,18 @@ def binary():
     return os.environ.get("MILLRACE_BIN") or str(ROOT / "target" / "debug" / "millrace")
 
 
+PORTS_GIVEN = collections.deque(maxlen=256)
+
+
 def free_port():
-    """A port that was free a moment ago; `Millrace.start` tries again when someone else took it."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    """A port that was free a moment ago, and was not given lately: whoever got that may not listen yet."""
+    while True:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            port = probe.getsockname()[1]
+        if port not in PORTS_GIVEN:
+            PORTS_GIVEN.append(port)
+            return port
 
 
 def memory_bound(server):
