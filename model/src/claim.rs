@@ -79,7 +79,13 @@ impl GroupId {
         (0..count).map(move |number| self.with_number(number))
     }
 
-    /// The one of those that gets a new stream. From then on its claim says so.
+    /// Shards that a class has to have for all of these groups to be among them.
+    #[must_use]
+    pub fn shards_count(groups: impl IntoIterator<Item = Self>) -> u8 {
+        groups.into_iter().filter_map(Self::class_shard).max().map_or(0, |last| last + 1)
+    }
+
+    /// The one of so many that gets a new stream. From then on its claim says so.
     #[must_use]
     pub fn for_slot(self, slot: Slot, count: u8) -> Self {
         self.with_number((slot.0 % u16::from(count)).to_le_bytes()[0])

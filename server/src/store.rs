@@ -165,7 +165,7 @@ impl Store {
     /// Shards that each of them has on this node.
     #[must_use]
     pub(crate) fn class_shards_count(&self) -> u8 {
-        self.0.classes.iter().filter_map(|(group, _)| group.class_shard()).max().map_or(0, |last| last + 1)
+        GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
     }
 
     /// Groups that nobody leads, as far as this node has heard.

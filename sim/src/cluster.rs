@@ -640,7 +640,7 @@ pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
         routes,
         voters: Voters::sole(),
         directory_id: 1,
-        segment_bytes: 4 << 20,
+        segment_bytes: SEGMENT_BYTES,
         segments_max: if has_tier { 9 } else { 12 },
         extent_bytes_max: EXTENT_BYTES_MIN,
         in_flight_max: 4,
@@ -662,6 +662,8 @@ fn small(number: u64) -> usize {
     usize::try_from(number).expect("simulated things are small")
 }
 
+/// Of a [`small_shard`].
+pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
 /// Of a message, mostly one arrives.
 const COPIES: [u32; 20] = [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 2];
 /// Log between two checkpoints, of nodes that make none.

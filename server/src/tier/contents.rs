@@ -110,7 +110,7 @@ pub(crate) async fn classes(bucket: &Bucket) -> Result<Vec<GroupId>, String> {
 
 /// Shards that a class has to have for all of them to be served.
 pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, String> {
-    Ok(classes(bucket).await?.into_iter().filter_map(GroupId::class_shard).max().map_or(0, |last| last + 1))
+    classes(bucket).await.map(GroupId::shards_count)
 }
 
 /// The objects of those journals, with their sizes.

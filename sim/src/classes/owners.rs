@@ -9,7 +9,7 @@ use engine::shard::{Shard, ShardConfig};
 use model::{GroupId, Routes, Unavailable};
 
 use super::{Broken, Classes, NAMES, NODES, What};
-use crate::cluster::small_shard;
+use crate::cluster::{SEGMENT_BYTES, small_shard};
 use crate::disk::{Disk, Work, WorkId};
 
 /// A node's part in a shard.
@@ -365,8 +365,6 @@ impl Classes {
     }
 }
 
-/// As [`small_shard`] has them.
-const SEGMENT_BYTES: u64 = 4 << 20;
 /// To the buckets, and again back.
 const ROUND_US: u64 = 5_000;
 const OPEN_US: u64 = 1_000_000;
