@@ -256,7 +256,7 @@ impl Validity {
         match self.until_s - now_s {
             ..0 => Some("has expired".to_owned()),
             left_s if left_s > NEAR_END_S_MAX.min((self.until_s - self.from_s) / 10) => None,
-            left_s => Some(format!("expires within {} h", left_s / 3600 + 1)),
+            left_s => Some(format!("expires within {} h", left_s.unsigned_abs().div_ceil(3600).max(1))),
         }
     }
 }
@@ -291,7 +291,7 @@ mod tests {
     fn an_end_is_near_in_the_last_tenth_and_within_two_weeks() {
         let said = |days: i64, left_h: i64| Validity { from_s: -days * 86_400, until_s: 0 }.near_end(-left_h * 3600);
         assert_eq!([said(1, 3), said(3650, 15 * 24)], [None, None]);
-        assert_eq!(said(1, 2).as_deref(), Some("expires within 3 h"));
+        assert_eq!(said(1, 2).as_deref(), Some("expires within 2 h"));
         assert_eq!(said(3650, -1).as_deref(), Some("has expired"));
     }
 }
