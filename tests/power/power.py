@@ -34,7 +34,7 @@ sys.path[:0] = [str(TESTS), str(TESTS / "crash")]
 import crash  # noqa: E402
 import disk  # noqa: E402
 import raw_http  # noqa: E402
-from millrace_cluster import Cluster  # noqa: E402
+from millrace_cluster import READY_SECONDS_MAX, Cluster  # noqa: E402
 from millrace_process import Millrace, binary  # noqa: E402
 
 DISK_BYTES = 160 << 20
@@ -144,6 +144,11 @@ def cut_follower(folder, options, rng):
             follower.spawn()
             behind.spawn()
             cluster.wait([follower, behind])
+            # There are leaders, but they commit nothing until the node that was away has copied their groups. That may take longer than a
+            # request waits.
+            basin, deadline = raw_http.Basin(follower.target, "power-basin"), time.monotonic() + READY_SECONDS_MAX
+            while any(basin.stream(name).send("GET", "/records/tail").status == 502 for name in STREAMS):
+                cluster.look_alive(deadline)
             yield follower
         finally:
             cluster.__exit__()
