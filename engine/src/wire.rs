@@ -379,6 +379,16 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
+impl<T: Wire> Wire for Box<T> {
+    fn put(&self, out: &mut Out) {
+        T::put(self, out);
+    }
+
+    fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
+        T::get(from).map(Self::new)
+    }
+}
+
 impl<T: Wire> Wire for Vec<T> {
     fn put(&self, out: &mut Out) {
         out.head.u32(u32::try_from(self.len()).expect("lists are pages"));

@@ -66,7 +66,7 @@ fn ops() -> Vec<Op> {
             fencing_token: Some(fence()),
             create: create.clone(),
             session: Some(SessionId { front: 2, number: 77 }),
-            origin: Some(origin),
+            origin: Some(Box::new(origin)),
         }),
         Op::OpenSession { target: target(), create: create.clone() },
         Op::EndSession(SessionId { front: 2, number: 77 }),

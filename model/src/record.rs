@@ -137,7 +137,7 @@ impl RecordSpan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     pub(crate) bytes: Bytes,
-    pub(crate) records: Vec<RecordSpan>,
+    pub(crate) records: Box<[RecordSpan]>,
     pub(crate) metered_bytes: u32,
     pub(crate) stored_bytes_max: u32,
     pub(crate) has_commands: bool,
@@ -201,8 +201,9 @@ pub struct BatchBuilder {
 impl BatchBuilder {
     /// A builder of records that lie in `bytes`.
     #[must_use]
-    pub const fn new(bytes: Bytes) -> Self {
-        Self { bytes, records: Vec::new(), metered_bytes: 0, stored_bytes_max: 0, has_commands: false }
+    pub fn new(bytes: Bytes) -> Self {
+        // A lone record is not moved when the batch gives back the room that it does not need.
+        Self { bytes, records: Vec::with_capacity(1), metered_bytes: 0, stored_bytes_max: 0, has_commands: false }
     }
 
     /// Adds a record: `headers` names its `AppendRecord.headers` fields as protobuf (tag, length, message, ...),
@@ -296,7 +297,7 @@ impl BatchBuilder {
         }
         Ok(Batch {
             bytes: self.bytes,
-            records: self.records,
+            records: self.records.into(),
             metered_bytes: u32::try_from(self.metered_bytes).expect("at most 1 MiB"),
             stored_bytes_max: u32::try_from(self.stored_bytes_max).expect("metered size bounds it to a few MiB"),
             has_commands: self.has_commands,

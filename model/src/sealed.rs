@@ -65,7 +65,7 @@ pub fn seal<E>(
     }
     Ok(Batch {
         bytes: Bytes::from(out),
-        records,
+        records: records.into(),
         metered_bytes: batch.metered_bytes,
         stored_bytes_max: u32::try_from(stored_bytes_max).expect("metered size bounds it to a few MiB"),
         has_commands: batch.has_commands,

@@ -23,6 +23,11 @@ pub struct Request {
     pub op: Op,
 }
 
+const _: () = assert!(
+    size_of::<Request>() <= 256,
+    "it is moved a dozen times, and `memcpy` takes twice the instructions beyond that"
+);
+
 /// Where an answer goes: which front, and which of its waiting requests. A token is used once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
@@ -398,7 +403,7 @@ pub struct Append {
     /// Inputs of one session are applied in order, and none after the first that fails.
     pub session: Option<SessionId>,
     /// Present when the client is another node's.
-    pub origin: Option<Origin>,
+    pub origin: Option<Box<Origin>>,
 }
 
 /// By what a node finds an append of one of its clients again, when the node that it has asked is not heard of any more.

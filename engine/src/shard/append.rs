@@ -118,7 +118,7 @@ impl Shard {
             (Failure::Rejected(rejected), if early { Ticket::AT_ONCE } else { ticket })
         })?;
         self.stage_batch(now, place, &batch, admitted, (Answer::Ack(to), arrived_us));
-        if let Some(Origin { node, number, .. }) = origin {
+        if let Some(Origin { node, number, .. }) = origin.map(|origin| *origin) {
             self.stage_control(place.0, ControlOp::Origin { node, number }, None);
         }
         Ok(None)

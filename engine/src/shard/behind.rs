@@ -75,6 +75,11 @@ impl Behind {
         self.0.entry(to).or_default().held.entry(group).or_default().push_front(message);
     }
 
+    /// Whether nothing is held for anybody, or on its way.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The next message that may go: the one that comes first in the log, which is written up to `end`.
     pub(crate) fn next(
         &mut self,

@@ -365,7 +365,8 @@ impl Shard {
         let Some(at) = request.op.group().and_then(|group| self.state.group(group)) else { return false };
         let group = &mut self.state.groups[at];
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
-        let (session, origin) = (append.and_then(|append| append.session), append.and_then(|append| append.origin));
+        let (session, origin) =
+            (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
         // What was sent to the leader of another term was given up since, or will be.
         let is_meant = origin.is_none_or(|origin| origin.term == group.replica.term());
         if let Some(lead) = group.lead.as_mut().filter(|_| planted!(is_meant, OtherTermTaken => true)) {
@@ -414,6 +415,9 @@ impl Shard {
 
     /// Sends what other replicas are to be told, with the frames that belong to it.
     pub(crate) fn send_peers(&mut self, now: Now, effects: &mut Effects) {
+        if self.peers.outbox.is_empty() && self.peers.behind.is_empty() {
+            return;
+        }
         while let Some((group, to, message)) = self.peers.outbox.pop_front() {
             let Some(message) = self.fit_to_room(now, group, to, message) else { continue };
             let committed = self.state.groups[group].committed;

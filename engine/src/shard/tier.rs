@@ -217,8 +217,8 @@ impl Tier {
         self.works.values().filter(|work| !matches!(work, Work::Stuck(..))).count()
     }
 
-    /// When [`Shard::mind_tier`] has something to do.
-    pub(crate) fn next_us(&self, state: &State, is_draining: bool) -> Option<u64> {
+    /// When what waits here is due.
+    fn next_us(&self, state: &State, is_draining: bool) -> Option<u64> {
         earliest(&[
             self.retry_at_us,
             self.unstick_us,
@@ -272,9 +272,12 @@ impl Shard {
 
     /// Does what is to be done about the tier; cheap when that is nothing.
     pub(crate) fn mind_tier(&mut self, now: Now, effects: &mut Effects) {
+        if !self.config.has_tier {
+            return;
+        }
         self.write_through(now, effects);
         self.answer_slowed(now, effects);
-        if !self.config.has_tier || self.is_draining {
+        if self.is_draining {
             (self.tier.retry_at_us, self.tier.garbage, self.tier.catalogs) =
                 (None, Garbage::default(), Catalogs::default());
             (self.tier.filling, self.tier.unstick_us, self.tier.rest_us) = ((None, None), None, None);
@@ -350,7 +353,7 @@ impl Shard {
     }
 
     /// When that is due.
-    pub(crate) fn next_flush_us(&self) -> Option<u64> {
+    fn next_flush_us(&self) -> Option<u64> {
         let is_ready = self.space.has_ready() && self.writer.may_seal();
         let is_wanted = || self.tier.answers.wants_segment(&self.state);
         let since_us = self.tier.filling.1.filter(|_| is_ready)?;
@@ -360,6 +363,14 @@ impl Shard {
             return None;
         }
         Some(if is_wanted() { since_us } else { since_us + self.config.tier_flush_us })
+    }
+
+    /// When [`Shard::mind_tier`] has something to do.
+    pub(crate) fn next_for_tier_us(&self) -> Option<u64> {
+        if !self.config.has_tier {
+            return None;
+        }
+        earliest(&[self.tier.next_us(&self.state, self.is_draining), self.next_flush_us()])
     }
 
     /// Finds out up to where all that segments have is in the tier.

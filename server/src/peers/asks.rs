@@ -147,8 +147,9 @@ impl Asks {
             return None;
         }
         self.next_number.set(number.wrapping_add(1));
-        append.origin = Some(Origin { node: self.me, number, group, term: self.leaders.term(group) });
-        append.origin
+        let origin = Origin { node: self.me, number, group, term: self.leaders.term(group) };
+        append.origin = Some(Box::new(origin));
+        Some(origin)
     }
 
     /// Nobody waits for the answer any more.

@@ -39,7 +39,7 @@ impl Cluster {
         let mut replicas = node.shard.iter().flat_map(Shard::replicas);
         let Some(term) = replicas.find(|replica| replica.group == group).map(|replica| replica.term) else { return };
         let origin = Origin { node: node.config.voters.me, number: attempt, group, term };
-        append.origin = Some(origin);
+        append.origin = Some(Box::new(origin));
         let asked_us = self.now(through.0).mono_us;
         self.passed.insert(attempt, Passed { through, origin, asked_us });
     }
