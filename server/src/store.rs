@@ -20,7 +20,7 @@ use engine::event::{Mail, Op, Reply, SessionId};
 use model::{Failure, GroupId, ShardId, Unavailable};
 use replication::ReplicaId;
 
-use self::class::Hints;
+use self::class::{Found, Hints};
 use crate::access::Access;
 use crate::peers::Links;
 use crate::peers::asks::{Outcome, Sent};
@@ -94,20 +94,35 @@ impl By<'_> {
     /// # Errors
     /// What the shard says, busy when the lane is full, or that the caller's token has ended.
     pub(crate) async fn ask(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
-        if self.may_be_elsewhere(&op) {
-            return self.search(shard, op).await.map(|(reply, _)| reply);
+        if self.has_one_way(&op) {
+            return answered(self.begin(shard, op)?.await);
         }
-        self.ask_leader(shard, op).await
+        self.go_round(shard, op).await.map(|(reply, _)| reply)
+    }
+
+    /// Whether a request is asked once, of a shard here.
+    fn has_one_way(self, op: &Op) -> bool {
+        self.store.0.links.is_none() && !self.may_be_elsewhere(op)
+    }
+
+    /// Asks for any other. Boxed: what a request has room for is copied several times, whether it is used or not.
+    fn go_round(self, shard: ShardId, op: Op) -> Pin<Box<impl Future<Output = Result<(Reply, Found), Failure>>>> {
+        Box::pin(async move {
+            if self.may_be_elsewhere(&op) {
+                return self.search(shard, op).await;
+            }
+            self.ask_leader(shard, op).await.map(|reply| (reply, Found::BY_NAME))
+        })
     }
 
     /// Asks one group. Where there are other nodes it is sent again while nobody leads.
     async fn ask_leader(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         if self.store.0.links.is_none() {
-            return self.ask_once(shard, op).await;
+            return answered(self.begin(shard, op)?.await);
         }
         let until = tokio::time::Instant::now() + ELECTION_TIME_MAX;
         loop {
-            match self.ask_once(shard, op.clone()).await {
+            match answered(self.begin(shard, op.clone())?.await) {
                 Err(Failure::Unavailable(Unavailable::NotLeading)) if tokio::time::Instant::now() < until => {
                     tokio::time::sleep(ELECTION_LOOK).await;
                 }
@@ -116,15 +131,15 @@ impl By<'_> {
         }
     }
 
-    async fn ask_once(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
-        let pending = match self.submit(shard, op) {
-            Ok(pending) => pending,
-            Err(Unsent::Full(_)) => return Err(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into()),
-            Err(Unsent::Refused(why)) => return Err(why),
-        };
-        let reply = pending.await;
-        if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) }
+    /// [`By::submit`], for who does not wait for room.
+    fn begin(self, shard: ShardId, op: Op) -> Result<Pending, Failure> {
+        self.access.check()?;
+        self.store.send(shard, op).map_err(|_| Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into())
     }
+}
+
+fn answered(reply: Reply) -> Result<Reply, Failure> {
+    if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) }
 }
 
 impl Store {

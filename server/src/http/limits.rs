@@ -86,8 +86,13 @@ pub(crate) async fn read_body(
     let declared = usize::try_from(declared).unwrap_or(limit.bytes_max);
     let mut charge = Charge::new(party, Purpose::Bodies);
     let _reading = connection.reading_body();
-    let read = tokio::time::timeout(BODY_TIME_MAX, read_plain(&mut body, declared, &mut charge, limit));
-    let Some(read) = front.back.ending.before(Phase::Ending, read).await else {
+    let read = {
+        // Pinned, it is not copied into each future that waits for it.
+        let plain = std::pin::pin!(read_plain(&mut body, declared, &mut charge, limit));
+        let timed = std::pin::pin!(tokio::time::timeout(BODY_TIME_MAX, plain));
+        front.back.ending.before(Phase::Ending, timed).await
+    };
+    let Some(read) = read else {
         tokio::task::spawn_local(drain(body));
         return Err(Failure::from(Unavailable::Draining).into());
     };

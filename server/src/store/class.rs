@@ -11,13 +11,16 @@ use model::{Failure, GroupId, ShardId, Unavailable};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::By;
+use super::{By, answered};
 
 /// Where a stream was found, if not in the group of its name.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found(Option<(ShardId, GroupId)>);
 
 impl Found {
+    /// In the group of its name.
+    pub(super) const BY_NAME: Self = Self(None);
+
     /// Where that incarnation of it is asked from now on.
     pub(crate) fn place(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
         match self.0 {
@@ -61,17 +64,17 @@ impl By<'_> {
     /// # Errors
     /// As there.
     pub(crate) async fn find(self, shard: ShardId, op: Op) -> Result<(Reply, Found), Failure> {
-        if self.may_be_elsewhere(&op) {
-            return self.search(shard, op).await;
+        if self.has_one_way(&op) {
+            return answered(self.begin(shard, op)?.await).map(|reply| (reply, Found::BY_NAME));
         }
-        self.ask_leader(shard, op).await.map(|reply| (reply, Found(None)))
+        self.go_round(shard, op).await
     }
 
     pub(super) fn may_be_elsewhere(self, op: &Op) -> bool {
         !self.store.classes().is_empty() && op.target().is_some_and(|target| target.incarnation.is_none())
     }
 
-    /// Boxed: what a request has room for is copied several times, whether it is used or not.
+    /// Boxed: a cluster without classes has no use for its room.
     pub(super) fn search(
         self,
         shard: ShardId,
