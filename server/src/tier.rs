@@ -5,6 +5,7 @@ mod claim;
 pub(crate) mod contents;
 mod journal;
 pub(crate) mod rebuild;
+mod spare;
 mod store;
 mod turns;
 
@@ -241,11 +242,11 @@ impl Room {
 
     async fn merge(self: Arc<Self>, merge: Merge, order: TierOrder) {
         // What cannot be read of the tier keeps nobody from storing.
-        let merged = self.claim.storing(self.shelf.bucket(), self.make_one(merge)).await;
+        let merged = self.claim.storing(self.shelf.bucket(), self.make_one(merge, &order)).await;
         order.done(TierDone::Merged(merged.map_err(|failure| failure.to_string())));
     }
 
-    async fn make_one(&self, merge: Merge) -> Result<Chunk, Failure> {
+    async fn make_one(&self, merge: Merge, order: &TierOrder) -> Result<Chunk, Failure> {
         let (group, id, bucket) = (merge.group, merge.id, self.shelf.bucket());
         let mut objects = Vec::new();
         for chunk in &merge.chunks {
@@ -254,7 +255,7 @@ impl Room {
         let compression = self.packing.compression;
         let made = aside(move || merge.perform(compression, objects)).await;
         let (chunk, object) = made.ok_or_else(|| Failure::NotNow("no thread".to_owned()))?.map_err(Failure::Lost)?;
-        self.stores.take(self.sender.create(name(group, id), object.into())).await?;
+        self.stores.take(async { self.sender.create(name(group, id), object.into(), order.give_way()).await }).await?;
         Ok(chunk)
     }
 

@@ -25,6 +25,7 @@ use url::Url;
 use crate::chunk::{ChunkId, OpenChunk};
 use crate::create::{Name, Sink};
 use crate::directory::Directory;
+pub use crate::directory::InParts;
 use crate::find::{CATALOGS, Failure, chunk_of, name};
 use crate::hedge::Usual;
 use crate::pages::PAGE_BYTES;
@@ -56,6 +57,8 @@ pub struct Bucket {
     usual: Arc<Usual>,
     /// Where it is one.
     directory: Option<Arc<Directory>>,
+    /// How large objects are written there.
+    parts: Option<InParts>,
 }
 
 /// A catalog or a note.
@@ -114,7 +117,7 @@ impl Bucket {
                 return Err(format!("`{text}` is none of s3://, gs://, az:// and file:"));
             }
         };
-        Ok(Self { store: made.map_err(|error| told(&error))?, prefix, usual: Arc::default(), directory: None })
+        Ok(Self { prefix, ..Self::over(made.map_err(|error| told(&error))?) })
     }
 
     /// The directory that a URL names, if it names one.
@@ -141,7 +144,13 @@ impl Bucket {
     /// Over any store, for tests.
     #[must_use]
     pub fn over(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, prefix: Path::default(), usual: Arc::default(), directory: None }
+        Self { store, prefix: Path::default(), usual: Arc::default(), directory: None, parts: None }
+    }
+
+    /// The same, with large objects written so if it is a directory.
+    #[must_use]
+    pub fn writing(&self, parts: InParts) -> Self {
+        Self { parts: Some(parts), ..self.clone() }
     }
 
     /// Whether it is a directory, which may be empty from one moment to the next, as one is whose disk is not mounted any more.
@@ -403,7 +412,7 @@ impl Sink for Bucket {
     async fn put_new(&self, name: &str, object: Bytes) -> Result<Name, Failure> {
         count(&REQUESTS.writes);
         if let Some(directory) = &self.directory
-            && let Some(created) = directory.create(name, &object).await
+            && let Some(created) = directory.create(name, &object, self.parts.clone()).await
         {
             return created.map_err(|error| Failure::NotNow(format!("{name}: {error}")));
         }

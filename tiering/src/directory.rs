@@ -3,8 +3,10 @@
 //!
 //! Whatever cannot be done so is left to `object_store`, which also says why it fails. Its files and ours are the same.
 
+use std::fmt::{self, Debug, Formatter};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +24,19 @@ pub(crate) struct Directory {
     path: PathBuf,
     /// Memory of pages that nobody has any more: new memory would have to be cleared.
     spare: Mutex<Vec<Vec<u8>>>,
+}
+
+/// Has so many bytes written, part after part, as large and as soon as it sees fit. All but the last are whole blocks.
+#[derive(Clone)]
+pub struct InParts(pub Arc<WriteAll>);
+
+type WriteAll = dyn Fn(usize, &mut WritePart<'_>) -> io::Result<()> + Send + Sync;
+type WritePart<'a> = dyn FnMut(Range<usize>) -> io::Result<()> + 'a;
+
+impl Debug for InParts {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str("InParts")
+    }
 }
 
 /// Memory for a page, wherever that begins in a block.
@@ -52,7 +67,7 @@ impl Directory {
     }
 
     /// Creates an object durably, unless there is one of that name. `None` when nothing has happened.
-    pub(crate) async fn create(&self, name: &str, object: &Bytes) -> Option<io::Result<Name>> {
+    pub(crate) async fn create(&self, name: &str, object: &Bytes, parts: Option<InParts>) -> Option<io::Result<Name>> {
         // Allocators give so much memory in whole pages.
         if object.len() < PAGE_LEN || !object.as_ptr().addr().is_multiple_of(BLOCK_BYTES) {
             return None;
@@ -68,7 +83,7 @@ impl Directory {
                     return None;
                 }
             };
-            let linked = write_all(file, &object).and_then(|()| fs::hard_link(&staged, &path));
+            let linked = write_all(file, &object, parts).and_then(|()| fs::hard_link(&staged, &path));
             // What stays is in nobody's way.
             let _ = fs::remove_file(&staged);
             linked.ok().map(|()| sync_folder_of(&path).map(|()| Name::Free))
@@ -81,9 +96,12 @@ impl Directory {
     }
 }
 
-fn write_all(mut file: File, object: &[u8]) -> io::Result<()> {
+fn write_all(mut file: File, object: &[u8], parts: Option<InParts>) -> io::Result<()> {
     let (blocks, rest) = object.split_at(object.len() - object.len() % BLOCK_BYTES);
-    blocks.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part))?;
+    match parts {
+        Some(InParts(in_parts)) => in_parts(blocks.len(), &mut |part| file.write_all(&blocks[part]))?,
+        None => blocks.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part))?,
+    }
     fcntl_setfl(&file, OFlags::empty())?;
     file.write_all(rest)?;
     file.sync_all()
@@ -134,10 +152,13 @@ mod tests {
             return eprintln!("this file system has no direct IO");
         }
         let (directory, first) = (Directory::at(folder.path().to_owned()), object(0));
-        assert!(matches!(directory.create("a", &first).await, Some(Ok(Name::Free))));
-        assert!(directory.create("a", &object(1)).await.is_none(), "the name is taken");
-        assert!(directory.create("no/folder", &first).await.is_none());
-        assert!(directory.create("unaligned", &first.slice(1..)).await.is_none());
+        let by_blocks = InParts(Arc::new(|bytes, write| {
+            (0..bytes).step_by(BLOCK_BYTES).try_for_each(|at| write(at..at + BLOCK_BYTES))
+        }));
+        assert!(matches!(directory.create("a", &first, Some(by_blocks)).await, Some(Ok(Name::Free))));
+        assert!(directory.create("a", &object(1), None).await.is_none(), "the name is taken");
+        assert!(directory.create("no/folder", &first, None).await.is_none());
+        assert!(directory.create("unaligned", &first.slice(1..), None).await.is_none());
         assert_eq!(fs::read_dir(folder.path()).expect("it is there").count(), 2, "nothing else is left");
         assert!(fs::read(folder.path().join("a")).expect("it is there") == first);
         for start in [0, 64, BLOCK_BYTES, PAGE_LEN + 77] {

@@ -53,9 +53,9 @@ impl PagesBuilder {
         self.frames_bytes
     }
 
-    /// So many more bytes will come.
+    /// The object will have so many bytes.
     pub(crate) fn reserve(&mut self, bytes: usize) {
-        self.out.reserve(bytes);
+        self.out.reserve_exact(bytes.saturating_sub(self.out.len()));
     }
 
     pub(crate) fn put(&mut self, mut frames: &[u8]) {

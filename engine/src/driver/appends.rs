@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct Appends {
     last_us: AtomicU64,
     until_us: AtomicU64,
+    written_bytes: AtomicU64,
 }
 
 impl Appends {
@@ -19,6 +20,16 @@ impl Appends {
         let expected_us = if pause_us < GO_ON_US_MAX { PAUSES * pause_us } else { 0 };
         let until_us = now_us + expected_us.clamp(GO_ON_US_MIN, GO_ON_US_MAX);
         self.until_us.store(until_us.max(self.until_us.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    /// Its log has grown by so much.
+    pub(super) fn wrote(&self, bytes: usize) {
+        self.written_bytes.store(self.written_bytes() + bytes as u64, Ordering::Relaxed);
+    }
+
+    /// By how much, since the node began.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether another one is expected.

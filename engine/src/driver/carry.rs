@@ -503,6 +503,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.for_write(segment);
                 self.housekeeper.note_written(Lsn(lsn.0 + bytes.len() as u64));
+                self.seat.inbox().appends.wrote(bytes.len());
                 self.writes.push(ExtentWrite { lsn, file, offset, bytes });
             }
             Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadFrom::Segment(segment), offset, len),
@@ -516,7 +517,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             Effect::Tier(job) => {
                 let tier = self.seat.shared.tier.as_ref().expect("only a shard with a tier asks for it");
                 let inbox = Arc::clone(self.seat.inbox());
-                tier.give(TierOrder::new(self.seat.shard, job, &self.files, inbox));
+                tier.give(TierOrder::new(self.seat.beside(), job, &self.files, inbox));
             }
             Effect::Pause => self.ended.push(Completion::Event(Event::Resumed)),
             Effect::PrepareSegment { segment, recycled, header } => {

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use crossbeam_queue::{ArrayQueue, SegQueue};
@@ -89,6 +89,8 @@ pub(super) struct Inbox {
     pub(super) stop: AtomicBool,
     /// Whether more appends are expected.
     pub(super) appends: Appends,
+    /// Held by who reads the shard's log for the tier meanwhile. The shard never takes it.
+    pub(super) tier_reads: Mutex<()>,
 }
 
 impl Inbox {
@@ -103,6 +105,7 @@ impl Inbox {
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
             appends: Appends::default(),
+            tier_reads: Mutex::default(),
         })
     }
 

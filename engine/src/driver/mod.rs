@@ -23,6 +23,7 @@ mod doorbell;
 #[cfg(feature = "faults")]
 pub mod faults;
 mod files;
+mod give_way;
 mod glommio;
 mod guard;
 mod housekeeper;
@@ -50,6 +51,7 @@ pub use clock::Clock;
 pub use config::{Driver, NodeConfig, Recorded, ShardLimits, default_shards_count};
 pub use device::{DeviceProbe, DurabilityOp, probe_device};
 pub use directory::{check_has_no_log, record_directory, regroup_directory};
+pub use give_way::GiveWay;
 pub use guard::before_exit;
 pub use inline::{HostedRest, HostedShard, RunningShard};
 pub use inspect::{Inspection, inspect_directory};

@@ -210,7 +210,7 @@ impl Node {
     /// that takes longer than `patience`. Fronts go on taking answers meanwhile.
     #[must_use]
     pub fn drain(&self, patience: Duration) -> bool {
-        for inbox in &self.shared.inboxes {
+        for inbox in self.shared.inboxes.iter() {
             inbox.raise(&inbox.drain);
         }
         let start = Instant::now();
@@ -238,7 +238,7 @@ impl Node {
     }
 
     fn end_threads(&mut self) {
-        for inbox in &self.shared.inboxes {
+        for inbox in self.shared.inboxes.iter() {
             inbox.raise(&inbox.stop);
         }
         for thread in self.threads.drain(..) {

@@ -10,6 +10,7 @@ use super::clock::Clock;
 use super::device::DurabilityOp;
 use super::doorbell::Doorbell;
 use super::files::LogDir;
+use super::give_way::Beside;
 use super::mailbox::Inbox;
 use super::peers::PeerLanes;
 use super::tier::TierDesk;
@@ -26,7 +27,7 @@ pub(super) struct Shared {
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,
     /// By shard.
-    pub(super) inboxes: Vec<Arc<Inbox>>,
+    pub(super) inboxes: Arc<[Arc<Inbox>]>,
     /// Where there are other nodes.
     pub(super) peers: Option<Arc<PeerLanes>>,
     /// Whoever has the tier, if there is one.
@@ -78,6 +79,10 @@ pub(super) struct Seat {
 impl Seat {
     pub(super) fn inbox(&self) -> &Arc<Inbox> {
         &self.shared.inboxes[usize::from(self.shard.0)]
+    }
+
+    pub(super) fn beside(&self) -> Beside {
+        Beside { shard: self.shard, clock: self.shared.clock, inboxes: Arc::clone(&self.shared.inboxes) }
     }
 
     pub(super) fn board(&self) -> &Board {

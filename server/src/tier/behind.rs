@@ -1,7 +1,10 @@
 //! What the tier does in bulk stands behind whoever appends, when they want the same processor: to make chunks, and to send them.
 
+use std::sync::{Arc, Mutex, PoisonError};
+
 use bytes::Bytes;
-use tiering::bucket::Bucket;
+use engine::driver::GiveWay;
+use tiering::bucket::{Bucket, InParts};
 use tiering::{Failure, create};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -21,9 +24,13 @@ impl Sender {
     }
 
     /// See [`create`].
-    pub(super) async fn create(&self, name: String, object: Bytes) -> Result<(), Failure> {
+    pub(super) async fn create(&self, name: String, object: Bytes, give_way: GiveWay) -> Result<(), Failure> {
+        let give_way = Mutex::new(give_way);
+        let parts = InParts(Arc::new(move |bytes, write| {
+            give_way.lock().unwrap_or_else(PoisonError::into_inner).in_parts(bytes, write)
+        }));
         // It ends with this, should nobody wait any more.
-        let (mut sending, bucket) = (JoinSet::new(), self.bucket.clone());
+        let (mut sending, bucket) = (JoinSet::new(), self.bucket.writing(parts));
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());
         let sent = sending.join_next().await.expect("there is one");
         sent.unwrap_or_else(|error| Err(Failure::NotNow(error.to_string())))
