@@ -23,10 +23,6 @@ import raw_http  # noqa: E402
 TEST_SECONDS_MAX = 90
 
 
-def pytest_configure(config):
-    config.addinivalue_line("markers", "ours: holds only for Millrace")
-
-
 def pytest_collection_modifyitems(items):
     if os.environ.get("S2_TARGET_KIND") == "peer":
         skip = pytest.mark.skip(reason="holds only for Millrace")
@@ -54,13 +50,19 @@ def pytest_pyfunc_call(pyfuncitem):
 
 
 @pytest.fixture(scope="session")
-def target():
+def driver():
+    """The I/O driver under test."""
+    return os.environ.get("MILLRACE_DRIVER", "auto")
+
+
+@pytest.fixture(scope="session")
+def target(driver):
     named = os.environ.get("S2_TARGET")
     if named:
         yield named.rstrip("/")
         return
     with tempfile.TemporaryDirectory(prefix="millrace-test-") as folder:
-        with millrace_process.Millrace(pathlib.Path(folder) / "data", os.environ.get("MILLRACE_DRIVER", "auto")) as server:
+        with millrace_process.Millrace(pathlib.Path(folder) / "data", driver) as server:
             yield server.target
 
 

@@ -3,6 +3,7 @@
 import collections
 import os
 import pathlib
+import random
 import re
 import resource
 import signal
@@ -21,18 +22,40 @@ def binary():
     return os.environ.get("MILLRACE_BIN") or str(ROOT / "target" / "debug" / "millrace")
 
 
-PORTS_GIVEN = collections.deque(maxlen=256)
+# Below the kernel's ephemeral range, so that no outgoing connection takes a port before its server binds it.
+PORTS = range(10_000, 23_000)
+PORT_RESERVATIONS = collections.deque()
+PORT_RESERVATIONS_MAX = 128
 
 
 def free_port():
-    """A port that was free a moment ago, and was not given lately: whoever got that may not listen yet."""
+    """Returns an unused TCP port, and reserves it against test processes that run in parallel.
+
+    A reservation is an abstract Unix socket named after the port, which the kernel releases when this process exits.
+    """
     while True:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
-        if port not in PORTS_GIVEN:
-            PORTS_GIVEN.append(port)
-            return port
+        port = random.SystemRandom().choice(PORTS)
+        reservation = socket.socket(socket.AF_UNIX)
+        try:
+            reservation.bind(f"\0millrace-test-port-{port}")
+            with socket.socket() as probe:
+                probe.bind(("", port))
+        except OSError:
+            reservation.close()
+            continue
+        PORT_RESERVATIONS.append(reservation)
+        if len(PORT_RESERVATIONS) > PORT_RESERVATIONS_MAX:
+            PORT_RESERVATIONS.popleft().close()
+        return port
+
+
+def wait_until(condition, what, seconds=30, interval=0.05):
+    """Polls `condition` and returns its first true value. Fails with the description `what` after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"timed out after {seconds} s: {what}"
+        time.sleep(interval)
+    return value
 
 
 def memory_bound(server):

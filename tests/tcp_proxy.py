@@ -1,0 +1,103 @@
+"""A TCP proxy in front of a node's peer port that delays, refuses or silently drops traffic."""
+
+import contextlib
+import os
+import pathlib
+import queue
+import socket
+import threading
+import time
+
+from millrace_process import free_port
+
+
+class PeerProxy:
+    """Carries the connections that other nodes of `cluster` open to `node`.
+
+    Enter it before the cluster starts: it replaces `node.peer`, the address that the other nodes use.
+    """
+
+    def __init__(self, cluster, node, delay_seconds=0):
+        self.cluster = cluster
+        # Added in each direction, without limiting the bytes in flight.
+        self.delay_seconds = delay_seconds
+        # Called with the connecting node. While it returns True, that node's connections are closed.
+        self.refuses = lambda source: False
+        # Called with the connecting node and the `time.monotonic()` at which it connected. Once it returns True, the
+        # connection stays open but carries no more data.
+        self.drops = lambda source, connected_at: False
+        host, _, port = node.peer.rpartition(":")
+        self._upstream = (host, int(port))
+        self._listener = socket.create_server((host, free_port()))
+        self._sockets = [self._listener]
+        node.peer = "%s:%d" % self._listener.getsockname()
+
+    def __enter__(self):
+        _spawn(self._accept)
+        return self
+
+    def __exit__(self, *_):
+        _shut_down(*self._sockets)
+        for each in self._sockets:
+            each.close()
+
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                _spawn(self._connect, *self._listener.accept())
+
+    def _connect(self, client, address):
+        source, connected_at = self._node_with_port(address[1]), time.monotonic()
+        try:
+            if self.refuses(source):
+                raise ConnectionRefusedError
+            upstream = socket.create_connection(self._upstream)
+        except OSError:
+            return client.close()
+        self._sockets += [client, upstream]
+        is_dropped = threading.Event()
+
+        def receive(sender, pending):
+            with contextlib.suppress(OSError):
+                while (data := sender.recv(1 << 18)) and not self.refuses(source):
+                    if self.drops(source, connected_at):
+                        is_dropped.set()
+                    if not is_dropped.is_set():
+                        pending.put((time.monotonic() + self.delay_seconds, data))
+            pending.put(None)
+
+        def send(receiver, pending):
+            with contextlib.suppress(OSError):
+                for due, data in iter(pending.get, None):
+                    time.sleep(max(0, due - time.monotonic()))
+                    receiver.sendall(data)
+            if not is_dropped.is_set():
+                _shut_down(client, upstream)
+
+        for sender, receiver in ((client, upstream), (upstream, client)):
+            receiver.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            pending = queue.Queue(1024)
+            _spawn(receive, sender, pending)
+            _spawn(send, receiver, pending)
+
+    def _node_with_port(self, client_port):
+        """Returns the node that owns the connection from `client_port`, or None for a command-line client."""
+        ends = (f":{client_port:04X}", f":{self._listener.getsockname()[1]:04X}")
+        rows = [row.split() for row in pathlib.Path("/proc/net/tcp").read_text().splitlines()[1:]]
+        inodes = {f"socket:[{row[9]}]" for row in rows if (row[1][-5:], row[2][-5:]) == ends}
+        for node in self.cluster.nodes:
+            for descriptor in pathlib.Path(f"/proc/{node.pid}/fd").glob("*") if node.alive() else ():
+                with contextlib.suppress(OSError):
+                    if os.readlink(descriptor) in inodes:
+                        return node
+        return None
+
+
+def _spawn(function, *arguments):
+    threading.Thread(target=function, args=arguments, daemon=True).start()
+
+
+def _shut_down(*sockets):
+    for each in sockets:
+        with contextlib.suppress(OSError):
+            each.shutdown(socket.SHUT_RDWR)
