@@ -30,6 +30,7 @@ mod handover;
 mod inspect;
 mod kept;
 mod lease;
+mod outcome_cache;
 mod own_disk;
 mod read;
 mod recover;

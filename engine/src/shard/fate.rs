@@ -4,7 +4,7 @@
 //! Whoever leads in a term takes such an append only if it was sent to the leader of that term, and notes behind it in the log whose it is. So when an
 //! entry of a later term is applied here, all of that term that ever will be was: what has not come by then was never done.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use model::Unavailable;
@@ -14,16 +14,13 @@ use crate::event::{AppendTimes, Appended, Effects, Now, Origin, Reply, ReplyTo};
 use crate::shard::Shard;
 use crate::shard::follow::not_leading;
 use crate::shard::group::{Group, LogEntry};
+use crate::shard::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
 use crate::shard::stage::Staged;
 
 /// What a shard knows of them.
 #[derive(Debug, Default)]
 pub(crate) struct Fates {
-    /// Appends of this node that are applied, by number, and in that order. Those of `None` are not to be acknowledged by this node.
-    done: BTreeMap<u64, Option<Appended>>,
-    order: VecDeque<u64>,
-    /// All that were applied since are among them.
-    from_us: u64,
+    outcomes: OutcomeCache,
     /// What nobody knows yet, by the position of its group and its number.
     open: BTreeMap<(usize, u64), Open>,
     /// By group: the term of the last entry that was applied when its open ones were looked through.
@@ -77,10 +74,11 @@ impl Shard {
     /// Says what became of an append, as soon as that is certain.
     pub(crate) fn recall(&mut self, now: Now, to: ReplyTo, (origin, asked_us): (Origin, u64), effects: &mut Effects) {
         let fates = &mut self.peers.fates;
-        if let Some(done) = fates.done.get(&origin.number) {
+        if let Some(done) = fates.outcomes.get(origin.number) {
             return effects.reply(to, told(*done, asked_us));
         }
-        let Some(group) = self.state.group(origin.group).filter(|_| fates.from_us <= asked_us) else {
+        let Some(group) = self.state.group(origin.group).filter(|at| fates.outcomes.is_complete_since(*at, asked_us))
+        else {
             return effects.reply(to, unheard());
         };
         let applied_term = self.state.groups[group].applied_term;
@@ -103,14 +101,7 @@ impl Shard {
         if let Some(open) = fates.open.remove(&(at, number)) {
             return effects.reply(open.to, told(appended, open.asked_us));
         }
-        if fates.order.len() >= DONE_MAX
-            && let Some(oldest) = fates.order.pop_front()
-        {
-            fates.done.remove(&oldest);
-            fates.from_us = now.mono_us;
-        }
-        fates.done.insert(number, appended);
-        fates.order.push_back(number);
+        fates.outcomes.insert(now.mono_us, at, number, appended);
     }
 
     /// Entries of a group are applied: what was sent to a leader before, and has not come, never will.
@@ -127,7 +118,7 @@ impl Shard {
 
     /// Entries of a group were not applied here but copied: what was among them cannot be told.
     pub(crate) fn pass_over(&mut self, now: Now, at: usize, effects: &mut Effects) {
-        self.peers.fates.from_us = now.mono_us;
+        self.peers.fates.outcomes.mark_gap(now.mono_us, at);
         for (_, open) in self.peers.fates.open.extract_if(of_group(at), |_, _| true) {
             effects.reply(open.to, unheard());
         }
@@ -173,10 +164,8 @@ pub(crate) fn unheard() -> Reply {
     Reply::Failed(Unavailable::Unheard.into())
 }
 
-/// Appends that are remembered: those of a front that may be open at other nodes, and some more.
-const DONE_MAX: usize = 32_768;
-/// What they take at most.
-pub(crate) const FATES_BYTES: usize = DONE_MAX * 160;
+/// Memory of the outcome cache when it is full, in bytes.
+pub(crate) const FATES_BYTES: usize = OUTCOMES_MAX * 192;
 /// So long a client is kept waiting. An election takes half a second.
 const OPEN_US: u64 = 3_000_000;
 /// And so long by the node that has made the entry: disks of the others may just be slow.
