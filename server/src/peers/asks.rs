@@ -25,6 +25,8 @@ pub(crate) struct Asks {
     /// By node.
     lines: BTreeMap<ReplicaId, Rc<Outbox>>,
     open: RefCell<BTreeMap<u64, Asked>>,
+    /// Number of follows in `open`.
+    follows_count: Cell<usize>,
     /// The first of them has come.
     came: Notify,
     /// To which node the appends of a session go, or none: they would overtake each other on another way.
@@ -78,6 +80,7 @@ impl Asks {
             leaders,
             lines,
             open: RefCell::default(),
+            follows_count: Cell::new(0),
             came: Notify::new(),
             sessions: RefCell::default(),
             broken: RefCell::default(),
@@ -124,16 +127,17 @@ impl Asks {
         {
             return Sent::Answered(Reply::Failed(Unavailable::SessionPoisoned.into()));
         }
-        if !line.is_open() || self.open.borrow().len() >= OPEN_MAX {
+        let (changes, is_follow) = (op.changes(), matches!(op, Op::Follow(_)));
+        if !line.is_open() || (!is_follow && self.open.borrow().len() - self.follows_count.get() >= OPEN_MAX) {
             return Sent::Full(op);
         }
-        let (changes, is_follow) = (op.changes(), matches!(op, Op::Follow(_)));
         let origin = self.mark(&mut op);
         let asked = Asked { to, group, sent_us: now_us, changes, origin, is_follow, is_doubtful: false };
         if self.open.borrow().is_empty() {
             self.came.notify_one();
         }
         self.open.borrow_mut().insert(token, asked);
+        self.follows_count.set(self.follows_count.get() + usize::from(is_follow));
         line.post(Line::Ask(token, op).pack());
         Sent::Gone
     }
@@ -154,7 +158,7 @@ impl Asks {
 
     /// Nobody waits for the answer any more.
     pub(crate) fn forget(&self, token: u64) {
-        let Some(asked) = self.open.borrow_mut().remove(&token) else { return };
+        let Some(asked) = self.remove(token) else { return };
         if asked.is_follow {
             self.lines[&asked.to].post(Line::Forget(token).pack());
         }
@@ -170,7 +174,7 @@ impl Asks {
 
     /// Takes an answer, with its times on this node's clock; `None` when nobody waits for it.
     pub(crate) fn answered(&self, token: u64, mut reply: Reply) -> Option<Reply> {
-        let asked = self.open.borrow_mut().remove(&token)?;
+        let asked = self.remove(token)?;
         if let Reply::Appended(appended) = &mut reply {
             appended.times = shifted(appended.times, |us| us + asked.sent_us);
         }
@@ -196,8 +200,16 @@ impl Asks {
         })
     }
 
+    fn remove(&self, token: u64) -> Option<Asked> {
+        let asked = self.open.borrow_mut().remove(&token)?;
+        self.follows_count.set(self.follows_count.get() - usize::from(asked.is_follow));
+        Some(asked)
+    }
+
     fn give_up(&self, is_over: impl Fn(&mut Asked) -> bool) -> Vec<(u64, Outcome)> {
         let given_up = self.open.borrow_mut().extract_if(.., |_, asked| is_over(asked)).collect::<Vec<_>>();
+        let follows_count = given_up.iter().filter(|(_, asked)| asked.is_follow).count();
+        self.follows_count.set(self.follows_count.get() - follows_count);
         let outcome = |asked: Asked| match asked.origin {
             Some(origin) => Outcome::Open(origin, asked.sent_us),
             None if asked.changes => Outcome::Answered(Reply::Failed(Unavailable::Unheard.into())),
@@ -222,5 +234,6 @@ fn shifted(times: AppendTimes, shift: impl Fn(u64) -> u64) -> AppendTimes {
     }
 }
 
-/// Requests of a front that may be open at other nodes.
+/// Requests of one worker that may be open at other nodes. Follows do not count, because idle readers hold them
+/// indefinitely. The leader bounds follows instead: it rejects those that exceed `readers-max`.
 const OPEN_MAX: usize = 16_384;
