@@ -7,6 +7,7 @@
 //! of the token, so an answer to somebody who has left finds nobody. Bounded by what the lanes of the port take.
 
 pub(crate) mod class;
+pub(crate) mod leader_wait;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -21,6 +22,7 @@ use model::{Failure, GroupId, ShardId, Unavailable};
 use replication::ReplicaId;
 
 use self::class::{Found, Hints};
+use self::leader_wait::LeaderWait;
 use crate::access::Access;
 use crate::peers::Links;
 use crate::peers::asks::{Outcome, Sent};
@@ -120,10 +122,12 @@ impl By<'_> {
         if self.store.0.links.is_none() {
             return answered(self.begin(shard, op)?.await);
         }
-        let until = tokio::time::Instant::now() + ELECTION_TIME_MAX;
+        let (mut wait, is_follow) = (LeaderWait::new(ELECTION_TIME_MAX), matches!(op, Op::Follow(_)));
         loop {
             match answered(self.begin(shard, op.clone())?.await) {
-                Err(Failure::Unavailable(Unavailable::NotLeading)) if tokio::time::Instant::now() < until => {
+                Err(Failure::Unavailable(Unavailable::NotLeading))
+                    if wait.should_retry(tokio::time::Instant::now(), is_follow) =>
+                {
                     tokio::time::sleep(ELECTION_LOOK).await;
                 }
                 answered => return answered,

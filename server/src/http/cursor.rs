@@ -16,6 +16,7 @@ use tokio::time::{Instant, Sleep};
 use super::catch_up::{CatchUp, CatchUpRate, Progress};
 use super::ledger::{Charge, Party, Purpose, Turn};
 use crate::access::Access;
+use crate::store::leader_wait::LeaderWait;
 use crate::store::{ELECTION_LOOK, Pending, Store, Unsent, unexpected};
 
 /// Batches in one answer of a shard.
@@ -82,7 +83,7 @@ pub(crate) struct Cursor {
     wait_until: Option<Instant>,
     /// Where in the period heartbeats are sent.
     heartbeat_phase_us: u64,
-    leaderless_since: Option<Instant>,
+    leader_wait: LeaderWait,
     /// Where there is a limit, until the tail is reached.
     catch_up: Option<CatchUp>,
 }
@@ -139,7 +140,7 @@ impl Cursor {
             heartbeat_at: now,
             wait_until: None,
             heartbeat_phase_us: connection_id % HEARTBEAT_SLOTS * (HEARTBEAT_PERIOD_US / HEARTBEAT_SLOTS),
-            leaderless_since: None,
+            leader_wait: LeaderWait::new(LEADERLESS_TIME_MAX),
             catch_up: rate.map(|rate| CatchUp::new(rate, progress(&first))),
         };
         cursor.absorb(first, Some(charge));
@@ -271,15 +272,15 @@ impl Cursor {
     }
 
     fn take(&mut self, reply: Reply, charge: Option<Charge>) -> Option<Failure> {
-        let now = Instant::now();
+        let is_follow = matches!(self.state, State::Following(_));
         if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))
-            && now - *self.leaderless_since.get_or_insert(now) < LEADERLESS_TIME_MAX
+            && self.leader_wait.should_retry(Instant::now(), is_follow)
         {
             // Whoever leads next has all that was read.
             self.state = State::Paused(Box::pin(tokio::time::sleep(ELECTION_LOOK)));
             return None;
         }
-        self.leaderless_since = None;
+        self.leader_wait.reset();
         if let Reply::Failed(failure) = reply {
             self.state = State::Over;
             return Some(failure);

@@ -1,0 +1,62 @@
+//! The time limit for retrying a request while its group has no reachable leader.
+//!
+//! A follow gets no reply while its stream is idle, so a reader cannot tell from a reply that a leader has accepted it.
+//! Instead, a follow that stayed open for a while counts as accepted, and the next leader change gets the full limit.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Retry state of one request or read session.
+#[derive(Debug)]
+pub(crate) struct LeaderWait {
+    limit: Duration,
+    /// Times of the first and the latest rejection during the current leader change.
+    rejected: Option<(Instant, Instant)>,
+}
+
+impl LeaderWait {
+    /// Allows retries for `limit` after the first rejection.
+    pub(crate) const fn new(limit: Duration) -> Self {
+        Self { limit, rejected: None }
+    }
+
+    /// Records that a request was rejected for lack of a leader. Returns true if it should be sent again.
+    pub(crate) fn should_retry(&mut self, now: Instant, is_follow: bool) -> bool {
+        let is_same_change = |(_, latest): &(Instant, Instant)| !is_follow || now - *latest < FOLLOW_ACCEPTED_AFTER;
+        let first = self.rejected.filter(is_same_change).map_or(now, |(first, _)| first);
+        self.rejected = Some((first, now));
+        now - first < self.limit
+    }
+
+    /// Records that a leader has replied.
+    pub(crate) const fn reset(&mut self) {
+        self.rejected = None;
+    }
+}
+
+/// A node that is not the leader rejects a follow within one round trip.
+const FOLLOW_ACCEPTED_AFTER: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first of these rejections, in milliseconds, that is not retried.
+    fn gives_up_at(is_follow: bool, rejections_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
+        let (start, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
+        rejections_ms.into_iter().find(|ms| !wait.should_retry(start + Duration::from_millis(*ms), is_follow))
+    }
+
+    #[test]
+    fn an_idle_reader_survives_any_number_of_leader_changes() {
+        let elections = (0..10).flat_map(|change| (0..500).step_by(20).map(move |ms| change * 36_000 + ms));
+        assert_eq!(gives_up_at(true, elections), None);
+    }
+
+    #[test]
+    fn a_request_fails_when_no_leader_appears() {
+        assert_eq!(gives_up_at(true, (0..9000).step_by(20)), Some(3000));
+        assert_eq!(gives_up_at(false, (0..9000).step_by(1500)), Some(3000), "slow rejections do not extend the limit");
+    }
+}
