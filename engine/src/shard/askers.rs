@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use replication::ReplicaId;
 
+use crate::event::Op;
+
 /// Of one group, while this node leads it.
 #[derive(Debug, Default)]
 pub(crate) struct Askers {
@@ -40,6 +42,15 @@ impl Askers {
         }
         self.wanted
     }
+}
+
+/// Returns true if a request counts towards moving its group to the client's node.
+///
+/// Requests of readers that may only be waiting do not count. Such readers all send their requests again after every
+/// leader change, reconnect or long-poll timeout, which would look like a burst of load and move the group again.
+pub(crate) const fn counts_as_load(op: &Op) -> bool {
+    let opens_tailing_read = matches!(op, Op::Read(read) if read.may_follow && !read.goes_on);
+    !opens_tailing_read && !matches!(op, Op::Follow(_))
 }
 
 /// How long requests are counted.

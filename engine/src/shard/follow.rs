@@ -22,6 +22,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::format::place::{LogEnd, round_up};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::shard::Shard;
+use crate::shard::askers::counts_as_load;
 use crate::shard::barrier::Barrier;
 use crate::shard::behind::Behind;
 use crate::shard::borrow::Borrows;
@@ -371,7 +372,9 @@ impl Shard {
         let is_meant = origin.is_none_or(|origin| origin.term == group.replica.term());
         if let Some(lead) = group.lead.as_mut().filter(|_| planted!(is_meant, OtherTermTaken => true)) {
             lead.sessions.extend(session);
-            lead.askers.came(request.through.unwrap_or(self.config.voters.me));
+            if counts_as_load(&request.op) {
+                lead.askers.came(request.through.unwrap_or(self.config.voters.me));
+            }
             self.peers.barrier.came(at, request.reply_to);
             return lead.told.keeps(request, group.applied_index);
         }
