@@ -494,7 +494,8 @@ impl Read {
 pub struct Follow {
     /// The stream; its incarnation is set.
     pub target: Target,
-    /// The first number wanted, at most the tail.
+    /// The first number wanted: the tail that the previous reply to this reader reported. The reply to a follow relies
+    /// on that, and is not confirmed by a quorum again.
     pub from_seq_num: u64,
     /// Limits.
     pub limits: ReadLimits,

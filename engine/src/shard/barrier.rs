@@ -40,6 +40,19 @@ impl Barrier {
         self.requests.insert(to, (group, next));
     }
 
+    /// Lets the reply to a follow that has found records leave without a ReadIndex round.
+    ///
+    /// A follow continues a client read whose first reply was confirmed by a quorum, and starts at or after the tail
+    /// of that reply. The tail that it reports is committed and greater, so it was the stream's tail at some moment
+    /// during the client's read. The read therefore stays linearizable even if this node has been deposed.
+    ///
+    /// The request stays registered, so that it is redirected if this node steps down while it reads from disk.
+    pub(crate) fn skip_confirmation(&mut self, to: ReplyTo) {
+        if let Some((_, round)) = self.requests.get_mut(&to).filter(|(_, round)| *round != LOST) {
+            *round = 0;
+        }
+    }
+
     /// Nobody waits for the answer any more.
     pub(crate) fn forget(&mut self, to: ReplyTo) {
         if let Some((group, _)) = self.requests.remove(&to)

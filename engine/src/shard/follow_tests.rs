@@ -236,6 +236,56 @@ fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))), "{reply:?}");
 }
 
+/// Appends one record, and returns a follow that waits for the second.
+fn follow_at_tail(pair: &mut Pair) -> Op {
+    assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
+    let Some(Reply::Read(read)) = pair.read(0) else { panic!("the leader serves reads") };
+    let target = Target { incarnation: Some(read.stream), ..target("s") };
+    Op::Follow(Follow { target, from_seq_num: 1, limits: ReadLimits::default() })
+}
+
+#[test]
+fn a_follow_delivers_committed_records_without_a_quorum_round_but_a_new_read_waits_for_one() {
+    let mut pair = Pair::new();
+    let follow = follow_at_tail(&mut pair);
+    let leader = &mut pair.0[0];
+    let early = leader.send(follow.clone());
+    append_on_others(leader);
+    leader.settle();
+    let late = leader.send(follow);
+    for token in [early, late] {
+        assert!(matches!(leader.replies.remove(&token), Some(Reply::Read(read)) if read.tail.seq_num == 2));
+    }
+    let read = leader.send(Op::Read(Read::further(target("s"), 1, ReadLimits::default())));
+    leader.settle();
+    assert!(!leader.replies.contains_key(&read));
+}
+
+#[test]
+fn waiting_readers_do_not_attract_leadership() {
+    let mut pair = Pair::new();
+    let follow = follow_at_tail(&mut pair);
+    let at_tail = Read::further(target("s"), 1, ReadLimits::default());
+    let open = Op::Read(Read { goes_on: false, ..at_tail.clone() });
+    let (leader, home, other) = (&mut pair.0[0], ReplicaId(1), ReplicaId(2));
+    let group = leader.shard.state.group(target("s").group).expect("the shard has all groups");
+    let mut now_us = leader.now.mono_us;
+    let mut preferred_after = |op: &Op| {
+        for _ in 0..30 {
+            leader.last_token += 1;
+            let reply_to = ReplyTo { front: 0, token: leader.last_token };
+            let request = Request { reply_to, arrived_us: 0, through: Some(other), op: op.clone() };
+            leader.shard.turns_away(&request, &mut Effects::default());
+        }
+        let askers = &mut leader.shard.state.groups[group].lead.as_mut().expect("it is the leader").askers;
+        askers.wanted(now_us, home);
+        now_us += 2_000_000;
+        askers.wanted(now_us, home)
+    };
+    assert_eq!([preferred_after(&open), preferred_after(&follow)], [Some(home); 2]);
+    assert_eq!(preferred_after(&Op::Read(at_tail)), Some(other), "catch-up reads are load");
+}
+
 #[test]
 fn a_leader_with_room_refuses_what_no_quorum_has_room_for_and_takes_the_trim() {
     let mut pair = Pair::unequal(&[]);

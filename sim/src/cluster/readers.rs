@@ -18,11 +18,20 @@ pub(super) struct Reader {
     next: u64,
     /// Which stream it is, once it is at its end.
     follows: Option<StreamId>,
+    /// End of the acknowledged records when the read that the follows continue was sent.
+    acked_at_open: u64,
 }
 
 impl Cluster {
     pub(super) fn new_reader(&mut self, at: usize) -> Reader {
-        Reader { stream: at % STREAMS, node: self.rng.at(self.nodes.len()), asked: None, next: 0, follows: None }
+        Reader {
+            stream: at % STREAMS,
+            node: self.rng.at(self.nodes.len()),
+            asked: None,
+            next: 0,
+            follows: None,
+            acked_at_open: 0,
+        }
     }
 
     /// Readers go on when faults end: they have to come to the end of their streams.
@@ -43,7 +52,12 @@ impl Cluster {
         if self.nodes[node].shard.is_none() {
             return self.read_elsewhere(at);
         }
-        let (token, sent) = (self.token(node), self.sent(at, stream));
+        let (token, mut sent) = (self.token(node), self.sent(at, stream));
+        if self.readers[at].follows.is_none() {
+            self.readers[at].acked_at_open = sent.acked_before;
+        }
+        // A follow is part of the client's read, so its tail must cover what was acknowledged before that read began.
+        sent.acked_before = self.readers[at].acked_at_open;
         let op = self.next_read(at);
         self.readers[at].asked = Some(token);
         self.pending.insert(token, Asked::Records(sent));

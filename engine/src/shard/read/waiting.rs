@@ -28,6 +28,7 @@ impl Shard {
             return self.fail(to, (deleting(target), Ticket::AT_ONCE), effects);
         }
         if *from_seq_num < stream.tail.seq_num {
+            self.peers.barrier.skip_confirmation(to);
             let read = PendingRead {
                 to,
                 target: target.clone(),
