@@ -17,18 +17,41 @@ import pytest
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE / "crash")]
 
+import markers  # noqa: E402
 import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
 
 TEST_SECONDS_MAX = 90
+LOG_BYTES_SHOWN = 2500
 
 
-def pytest_collection_modifyitems(items):
-    if os.environ.get("S2_TARGET_KIND") == "peer":
-        skip = pytest.mark.skip(reason="holds only for Millrace")
-        for item in items:
-            if item.get_closest_marker("ours"):
-                item.add_marker(skip)
+def pytest_addoption(parser):
+    parser.addoption("--full", action="store_true", help="also run the tests marked `full`, and run more rounds")
+    parser.addoption("--seed", type=int, default=1, help="seed of the randomised tests")
+    parser.addoption("--rounds", type=int, help="number of rounds of each randomised test; lifts the time limit")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    if not config.getoption("full"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
+    for item in items:
+        if os.environ.get("S2_TARGET_KIND") == "peer" and item.get_closest_marker("ours"):
+            item.add_marker(pytest.mark.skip(reason="holds only for Millrace"))
+        if config.getoption("rounds"):
+            item.add_marker(pytest.mark.timeout(0))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Attaches the end of each server log in the test's directory to the report of a failure."""
+    report = yield
+    folder = getattr(item, "funcargs", {}).get("tmp_path")
+    if report.failed and folder:
+        for log in sorted(folder.glob("*.log")):
+            report.sections.append((log.name, log.read_bytes()[-LOG_BYTES_SHOWN:].decode("utf-8", "replace")))
+    return report
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -52,7 +75,24 @@ def pytest_pyfunc_call(pyfuncitem):
 @pytest.fixture(scope="session")
 def driver():
     """The I/O driver under test."""
-    return os.environ.get("MILLRACE_DRIVER", "auto")
+    name = os.environ.get("MILLRACE_DRIVER", "auto")
+    markers.skip_unless_driver_works(name)
+    return name
+
+
+@pytest.fixture
+def seed(pytestconfig):
+    return pytestconfig.getoption("seed")
+
+
+@pytest.fixture
+def rounds(pytestconfig):
+    """A function that returns how often a randomised test repeats: `--rounds`, or else the count for this suite."""
+
+    def choose(default=1, full=1):
+        return pytestconfig.getoption("rounds") or (full if pytestconfig.getoption("full") else default)
+
+    return choose
 
 
 @pytest.fixture(scope="session")

@@ -104,7 +104,7 @@ class Cluster:
     def fault(self, node, fault):
         """From its next start on a node has a fault (engine/src/driver/faults.rs) while there is the file that this returns."""
         switch = pathlib.Path(f"{node.data}.{fault.replace(':', '-').replace('=', '-')}")
-        node.binary = os.environ["MILLRACE_FAULTS_BIN"]
+        node.binary = os.environ.get("MILLRACE_FAULTS_BIN")
         node.environment["MILLRACE_FAULTS"] = node.environment.get("MILLRACE_FAULTS", "") + f"{fault}:while={switch},"
         return switch
 

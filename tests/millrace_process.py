@@ -1,6 +1,7 @@
 """Starts and stops the real `millrace` on a free loopback port and a data directory. `MILLRACE_BIN` names the binary."""
 
 import collections
+import ctypes
 import os
 import pathlib
 import random
@@ -56,6 +57,14 @@ def wait_until(condition, what, seconds=30, interval=0.05):
         assert time.monotonic() < deadline, f"timed out after {seconds} s: {what}"
         time.sleep(interval)
     return value
+
+
+def has_io_uring():
+    """Returns False where a seccomp profile or an old kernel rejects `io_uring_setup` (system call 425)."""
+    ring = ctypes.CDLL(None).syscall(425, 1, (ctypes.c_char * 120)())
+    if ring >= 0:
+        os.close(ring)
+    return ring >= 0
 
 
 def memory_bound(server):

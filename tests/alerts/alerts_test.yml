@@ -1,4 +1,4 @@
-# What makes each alarm ring, and what does not. Run by `scripts/test --only alerts`.
+# What makes each alarm ring, and what does not. Run by test_alerts.py.
 rule_files: [../../deploy/alerts.yml]
 evaluation_interval: 1m
 

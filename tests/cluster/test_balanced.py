@@ -72,6 +72,7 @@ def serving(cluster):
     return next(node for node in cluster.nodes if node.metric("millrace_sessions") > 0)
 
 
+@pytest.mark.full
 @pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
 def test_what_clients_see_is_linearizable_whatever_becomes_of_their_node(tmp_path):
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)

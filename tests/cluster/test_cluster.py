@@ -1,5 +1,5 @@
 """What clients of a cluster may rely on, whichever node they ask and whatever becomes of the others. Its links are encrypted here, and in
-clear text in `chaos.py`."""
+clear text in `test_chaos.py`."""
 
 import collections
 import json
@@ -584,6 +584,7 @@ def test_a_node_with_data_may_become_one_of_three_before_its_start_is_over(tmp_p
         cluster.__exit__()
 
 
+@pytest.mark.full
 def test_three_nodes_become_five_and_four_while_they_serve(cluster):
     ours = basins(cluster)[0]
     ours.create_basin(name=ours.name)
@@ -628,6 +629,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
     writer.prove(new[1])
 
 
+@pytest.mark.full
 def test_two_of_five_that_are_lost_for_good_are_made_up_for(tmp_path):
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS, nodes=5) as cluster:
         ours = basins(cluster)[0]

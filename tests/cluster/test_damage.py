@@ -62,6 +62,7 @@ def test_a_node_whose_log_is_damaged_starts_and_gets_what_it_has_lost(cluster):
         all_is_well(cluster)
 
 
+@pytest.mark.full
 def test_old_records_that_are_damaged_come_from_another_node(cluster):
     basin = raw_http.Basin(cluster.nodes[0].target, "some-basin")
     basin.create_basin(name=basin.name)

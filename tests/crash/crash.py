@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Kills the server while clients append, starts it again, and checks what must hold; round after round, on one data directory.
 
 After every restart, for every stream:
@@ -13,65 +12,22 @@ One round in six ends with SIGTERM instead: exit status 0, and the same checks.
 
 `kill -9` keeps the page cache, so this proves recovery and ordering, not that the device was synced.
 
-  tests/crash/crash.py --driver threads --rounds 12 --seed 1          what CI runs
-  tests/crash/crash.py --driver glommio --rounds 500 --seed $RANDOM   a night's worth
-
 The seed fixes sizes, kinds and pauses; the interleaving of threads stays the machine's own.
 """
 
-import argparse
 import http.client
-import pathlib
 import random
-import shutil
-import sys
-import tempfile
 import threading
 import time
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent))
-
-import ledger  # noqa: E402
-import raw_http  # noqa: E402
-import writers  # noqa: E402
-from millrace_process import Millrace  # noqa: E402
+import ledger
+import raw_http
+import writers
 
 # Small segments and a small cache: the log wraps into new files, and reads come from the disk.
 ARGUMENTS = ["--shards", "2", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"]
 
 STREAMS = ["shared-a", "shared-b", "session", "match", "fenced"]
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--driver", default="auto")
-    parser.add_argument("--trim-seconds-max", type=float, default=10, help="how long trimmed records may stay readable; 0: for ever")
-    parser.add_argument("--keep", action="store_true", help="keep the data directory of a run that passed")
-    options = parser.parse_args()
-
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="millrace-crash-"))
-    run = Run(Millrace(folder / "data", options.driver, ARGUMENTS), random.Random(options.seed), options.trim_seconds_max)
-    passed = failed = 0
-    try:
-        for number in range(options.rounds):
-            try:
-                print(f"round {number}: {run.round(number)}", flush=True)
-                passed += 1
-            except Exception as problem:  # whatever it is: its evidence stays
-                failed += 1
-                print(f"round {number} of seed {options.seed}: {type(problem).__name__}: {problem}", flush=True)
-                print(f"data: {folder}\nserver log ends:\n{run.server.log_end()}", flush=True)
-                break
-    finally:
-        if run.server.process is not None:
-            run.server.kill()
-        if not failed and not options.keep:
-            shutil.rmtree(folder, ignore_errors=True)
-    print(f"{run.starts} starts, {run.acked} batches acknowledged, {run.verified} records verified")
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed else 0
 
 
 class Run:
@@ -213,7 +169,3 @@ def read_everything(stream, tail):
             if flag & raw_http.TERMINAL:
                 raise Unreadable(f"{stream.name}: the read failed: {raw_http.terminal(payload)}")
             records += raw_http.read_batch(payload)["records"]
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -3,9 +3,9 @@
 import os
 import time
 
-from millrace_process import ROOT, Millrace
+from millrace_process import Millrace, binary
 
-BINARY = os.environ.get("MILLRACE_FAULTS_BIN") or str(ROOT / "target" / "debug" / "millrace-faults")
+BINARY = os.environ.get("MILLRACE_FAULTS_BIN") or binary()
 # One shard and small segments: the log moves through files within a second.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
 # docs/operations.md, "Exit statuses".

@@ -117,37 +117,3 @@ def abandoned_handshakes(rng, server):
     assert server.healthy(), "others are not served beside them"
     for raw in sockets:
         raw.close()
-
-
-def checks(folder, options, arguments, growth_bytes_max):
-    """`(name, check)` for a server that lives as long as the checks are taken."""
-    with TlsServer(folder / "tls", options.driver, arguments) as server:
-        for _ in range(20):
-            assert server.healthy()
-        before = server.resident_bytes()
-
-        def expect_service():
-            assert server.alive(), f"the server ended with {server.process.returncode}"
-            began = time.monotonic()
-            assert server.healthy(), "/health is not OK"
-            grown = server.resident_bytes() - before
-            assert grown <= growth_bytes_max, f"holds {grown >> 20} MiB more than before"
-            return f"health in {time.monotonic() - began:.2f} s, {server.resident_bytes() >> 20} MiB"
-
-        for each in ALL:
-            rng = random.Random(f"{options.seed} tls {each.__name__}")
-
-            def check():
-                for _ in range(options.times):
-                    each(rng, server)
-                return expect_service()
-
-            yield each.__doc__.split("\n")[0], check
-
-        def quiet_end():
-            status = server.terminate()
-            assert status == 0, f"SIGTERM ends it with {status}"
-            assert b"panicked" not in server.log_path.read_bytes(), f"a panic: {server.log_end()}"
-            assert b"secret" not in server.log_path.read_bytes(), "a token of a request is in the log"
-
-        yield "TLS: the end is clean, the log has no panic and no secret", quiet_end

@@ -29,6 +29,8 @@ from s2_sdk import (
 
 import raw_http
 
+pytestmark = pytest.mark.every_driver
+
 
 @pytest.fixture
 def connect(request, target):

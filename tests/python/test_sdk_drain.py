@@ -14,7 +14,7 @@ from s2_sdk._retrier import requires_reconnect
 import millrace_process
 import raw_http
 
-pytestmark = pytest.mark.ours
+pytestmark = [pytest.mark.ours, pytest.mark.every_driver]
 
 
 @pytest.fixture

@@ -214,6 +214,7 @@ def test_a_class_whose_journal_is_damaged_or_lost_is_rebuilt_of_what_the_tier_ha
     check(stream, 120, 140)
 
 
+@pytest.mark.full
 def test_a_storm_before_the_journal_costs_no_record(tmp_path):
     s3 = S3(millrace_process.free_port())
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
@@ -281,6 +282,7 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
             assert (records[-1]["seq_num"], records[-1]["body"]) == (seq_num, b"last")
 
 
+@pytest.mark.full
 def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tmp_path):
     shards, more = ["standard", "standard-1", "standard-2"], ["--class-shards", "3"]
     with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:

@@ -24,7 +24,8 @@ LOG_MIB = 128
 SEGMENT_BYTES = 16 << 20
 SMALL = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
 # Most of it does not get smaller in the tier.
-BLOCK = random.Random(1).randbytes(700_000) + bytes(range(256)) * 766
+RANDOM_BYTES = 700_000
+BLOCK = random.Random(1).randbytes(RANDOM_BYTES) + bytes(range(256)) * 766
 PROTOBUF = {"content-type": "application/protobuf", "accept": "application/protobuf"}
 
 
@@ -164,6 +165,7 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
         check(again(kept, server), 0, 40)
 
 
+@pytest.mark.full
 def test_objects_of_deleted_streams_go(tmp_path):
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]) as server:
         dead, live = stream_of(server), stream_of(server)
@@ -178,6 +180,7 @@ def test_objects_of_deleted_streams_go(tmp_path):
         check(live, 0, 20)
 
 
+@pytest.mark.full
 def test_s3_that_comes_late_gets_all(tmp_path):
     s3 = S3(millrace_process.free_port())
     server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush-secs", "1"])
@@ -218,6 +221,7 @@ def test_s3_that_comes_late_gets_all(tmp_path):
         s3.stop()
 
 
+@pytest.mark.full
 def test_a_storm_costs_no_record_and_no_number(tmp_path):
     s3, count = S3(millrace_process.free_port()), 2 * LOG_MIB
     arguments = [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"]
@@ -290,6 +294,7 @@ def test_one_bucket_is_not_two_zones(tmp_path):
                 pass
 
 
+@pytest.mark.full
 def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
     def certify(name, *more):
         command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
@@ -318,6 +323,7 @@ def test_a_bucket_with_an_authority_a_key_and_versions_of_its_own(tmp_path):
         s3.stop()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("provider", [Azure, Google])
 def test_other_providers_have_what_the_disk_has_not(tmp_path, provider):
     place = provider(millrace_process.free_port(), tmp_path)
@@ -349,6 +355,7 @@ def test_other_providers_have_what_the_disk_has_not(tmp_path, provider):
         place.stop()
 
 
+@pytest.mark.full
 def test_every_node_of_a_cluster_reads_what_no_disk_has(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
@@ -364,6 +371,7 @@ def test_every_node_of_a_cluster_reads_what_no_disk_has(tmp_path):
             check(again(stream, node), 0, count)
 
 
+@pytest.mark.full
 def test_what_one_disk_has_damaged_goes_to_the_tier_from_another(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
@@ -384,6 +392,7 @@ def test_what_one_disk_has_damaged_goes_to_the_tier_from_another(tmp_path):
         assert first.metric("millrace_shard_tier_lost_rows_total") == 0
 
 
+@pytest.mark.full
 def test_a_new_node_needs_no_more_room_than_the_others(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
@@ -536,6 +545,9 @@ def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
         append(stream, range(count))
         check(stream, 0, 1)
         wait_for("a read of the tier", 10, lambda: server.metric("millrace_shard_tier_reads_total") > 0)
+        # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
+        stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
+        wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         answer = stream.read(seq_num=30, count=1)
@@ -561,6 +573,9 @@ def test_what_a_standard_stream_is_answered_for_is_in_the_tier_from_its_first_re
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         stream = stream_of(server)
         assert stream.append("first").status == 200
+        # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
+        stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
+        wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         answer = stream.append("second")

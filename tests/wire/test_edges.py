@@ -234,6 +234,7 @@ def test_nothing_is_done_after_the_deadline_of_a_call(stream, timeout):
     assert stream.basin.send("GET", "/streams/" + name).status == 404
 
 
+@pytest.mark.full
 @pytest.mark.ours
 def test_a_head_that_is_too_large_over_http2_is_told_so_and_costs_no_other_stream(stream):
     with h2_client.Client(stream.target) as client:

@@ -8,6 +8,7 @@ import http.client
 import json
 import os
 import pathlib
+import select
 import socket
 import time
 
@@ -184,6 +185,7 @@ def test_tokens_provoke_authn_and_permission_denied(start):
 TOKENS_MAX = 10_000
 
 
+@pytest.mark.full
 def test_one_token_too_many_provokes_quota_exhausted(start):
     server = start()
     scope = {"ops": ["list-basins"]}
@@ -253,9 +255,20 @@ def test_a_server_that_stops_answers_server_draining(start):
 # ---------------------------------------------------------------- the slow one
 
 
-def test_a_body_that_takes_two_minutes_provokes_request_timeout(slow_body):
-    """It began with the run, and this test is its last."""
-    check("request_timeout", slow_body())
+@pytest.mark.full
+def test_a_body_that_takes_two_minutes_provokes_request_timeout(target):
+    """The server waits 120 s for a body. One byte every 5 s keeps the 30 s idle timeout from closing the connection."""
+    with socket.create_connection(raw_http.host_and_port(target), timeout=30) as connection:
+        head = ["POST /v1/basins HTTP/1.1", "host: localhost", "content-type: application/json", "content-length: 1000"]
+        connection.sendall("\r\n".join([*head, "", "{"]).encode())
+        for _ in range(30):
+            if select.select([connection], [], [], 5)[0]:
+                break
+            connection.sendall(b" ")
+        response = http.client.HTTPResponse(connection)
+        response.begin()
+        headers = {name.lower(): value for name, value in response.getheaders()}
+        check("request_timeout", raw_http.Answer(response.status, headers, response.read()))
 
 
 # ---------------------------------------------------------------- together they are all

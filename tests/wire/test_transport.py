@@ -170,6 +170,8 @@ def slow_clients(target):
     return let_go
 
 
+@pytest.mark.xdist_group("slow-clients")
+@pytest.mark.full
 @pytest.mark.ours
 @pytest.mark.parametrize("name", SLOW_CLIENTS)
 def test_a_client_that_stalls_loses_its_connection(slow_clients, name):

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Kills, pauses, restarts and cuts off the nodes of a cluster while clients append through the others, and checks what must hold.
 
 Round after round on the same three directories: clients write through all nodes; one node is killed with `kill -9`, stopped for some
@@ -6,78 +5,49 @@ seconds, or asked to stop; those who write through the others go on. Then, throu
 `tests/crash/crash.py` checks after a restart: nothing that was acknowledged is lost, doubled, reordered or renumbered, and nothing that
 was refused is there. The longest time for which one client at a node that was left alone had to wait is printed.
 
-  tests/cluster/chaos.py --rounds 6 --seed 1             what CI runs
-  tests/cluster/chaos.py --rounds 200 --seed $RANDOM     a night's worth
-
-Links are cut, and disks slow, only with a program that makes faults (tests/faults), named by MILLRACE_FAULTS_BIN.
-
 The seed fixes what is done and when; the interleaving of processes stays the machine's own.
 """
 
-import argparse
-import os
-import pathlib
 import random
-import shutil
-import sys
-import tempfile
 import threading
 import time
 
-TESTS = pathlib.Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(TESTS), str(TESTS / "crash")]
+import pytest
 
-import crash  # noqa: E402
-import ledger  # noqa: E402
-import raw_http  # noqa: E402
-import writers  # noqa: E402
-from millrace_cluster import Cluster  # noqa: E402
+import crash
+import ledger
+import raw_http
+import writers
+from millrace_cluster import Cluster
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB", "--log-bytes-max", "1GiB"]
-DEEDS = ["kill", "pause", "kill", "stop"]
+DISRUPTIONS = ["kill", "cut", "slow", "stall", "pause", "kill", "stop"]
 # What they are to a program that makes faults, as long as a file exists.
 FAULTS = {"cut": "peers:cut", "slow": "sync:slow=8", "stall": "sync:slow=3000"}
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--driver", default="auto")
-    parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--deeds", nargs="+", default=[], help="only these, by turns: kill, cut, slow, stall, pause, stop")
-    parser.add_argument("--storage-class", choices=["standard", "express"], help="of all streams, with directories for buckets")
-    parser.add_argument("--keep", action="store_true", help="keep the directories of a run that passed")
-    options = parser.parse_args()
+def test_acknowledged_records_survive_node_faults(tmp_path, driver, seed, rounds):
+    run_rounds(Cluster(tmp_path, driver, ARGUMENTS), seed, DISRUPTIONS, rounds(default=2, full=len(DISRUPTIONS)))
 
-    folder = pathlib.Path(tempfile.mkdtemp(prefix="millrace-cluster-"))
-    zones = ",".join(f"file:{folder}/zone-{n}" for n in range(3))
-    buckets = ["--tier", f"file:{folder}/tier", "--tier-express", zones, "--tier-flush-secs", "1", "--storage-class", options.storage_class]
-    run = Run(Cluster(folder, options.driver, ARGUMENTS + (buckets if options.storage_class else []), options.nodes), random.Random(options.seed))
-    if os.environ.get("MILLRACE_FAULTS_BIN"):
-        DEEDS[1:1] = FAULTS
-        for node in run.cluster.nodes:
-            node.faults = {deed: run.cluster.fault(node, fault) for deed, fault in FAULTS.items()}
-    if unknown := set(options.deeds) - set(DEEDS):
-        parser.error(f"cannot do {unknown}: there are {set(DEEDS)}")
-    DEEDS[:] = options.deeds or DEEDS
-    passed = failed = 0
-    with run.cluster:
-        try:
-            run.create()
-            for number in range(options.rounds):
-                print(f"round {number}: {run.round(number)}", flush=True)
-                passed += 1
-        except Exception as problem:  # whatever it is: its evidence stays
-            failed += 1
-            print(f"after {passed} rounds of seed {options.seed}: {type(problem).__name__}: {problem}\ndata: {folder}", flush=True)
-            for node in run.cluster.nodes:
-                print(f"{node.data.name} ends:\n{node.log_end(2500)}", flush=True)
-    if not failed and not options.keep:
-        shutil.rmtree(folder, ignore_errors=True)
+
+@pytest.mark.full
+def test_acknowledged_express_records_survive_node_faults(tmp_path, driver, seed, rounds):
+    zones = ",".join(f"file:{tmp_path}/zone-{number}" for number in range(3))
+    buckets = ["--tier", f"file:{tmp_path}/tier", "--tier-express", zones, "--tier-flush-secs", "1"]
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, *buckets, "--storage-class", "express"])
+    run_rounds(cluster, seed, ["kill", "pause", "stop"], rounds(default=4, full=4))
+
+
+def run_rounds(cluster, seed, disruptions, rounds):
+    """Applies the disruptions in turn, one per round."""
+    for node in cluster.nodes:
+        node.faults = {name: cluster.fault(node, fault) for name, fault in FAULTS.items() if name in disruptions}
+    run = Run(cluster, random.Random(seed))
+    with cluster:
+        run.create()
+        for number in range(rounds):
+            print(f"round {number}: {run.round(number, disruptions[number % len(disruptions)])}")
     print(f"{run.acked} batches acknowledged, {run.verified} records verified, longest gap {run.longest_gap:.2f} s")
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed else 0
 
 
 class Run(crash.Run):
@@ -89,10 +59,10 @@ class Run(crash.Run):
     def create(self):
         super().create(raw_http.Basin(self.server.target, self.basin_name))
 
-    def round(self, number):
+    def round(self, number, deed):
         """One deed to one node. Returns a line about it."""
         rng, nodes = self.rng, self.cluster.nodes
-        victim, deed = rng.choice(nodes), DEEDS[number % len(DEEDS)]
+        victim = rng.choice(nodes)
         stop, crews = threading.Event(), []
         for at, node in enumerate(nodes):
             # Whoever counts numbers, and whoever trims, must be alone with that.
@@ -139,7 +109,6 @@ class Run(crash.Run):
             fault.unlink()
         elif victim.terminate() != 0:
             raise ledger.Violation(f"{victim.data.name} ends badly after SIGTERM")
-
 
     def read_everything(self, stream, tail):
         return patiently(lambda: super(Run, self).read_everything(stream, tail), crash.Unreadable)
@@ -192,7 +161,3 @@ class Clock(threading.Thread):
     def stop(self):
         self.over.set()
         self.join()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

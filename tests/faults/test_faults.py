@@ -1,34 +1,28 @@
-#!/usr/bin/env python3
 """Makes the device of a running server fail, fall short, fill up or crawl, and checks what docs/durability.md promises.
 
-Needs a binary with the feature `faults` (engine/src/driver/faults.rs), named by MILLRACE_FAULTS_BIN:
-
-  cargo build -p millrace-server --features faults && cp target/debug/millrace target/debug/millrace-faults
-  tests/faults/faults.py --driver threads --seed 1             what CI runs
-  tests/faults/faults.py --driver inline --seed 7 --times 20   twenty times as many deaths and torn ends
+Needs a binary with the feature `faults` (engine/src/driver/faults.rs), named by MILLRACE_FAULTS_BIN.
 
 The seed fixes when a fault strikes and what clients send; the interleaving of threads stays the machine's own.
 """
 
-import argparse
 import pathlib
 import random
 import re
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 
-TESTS = pathlib.Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(TESTS), str(TESTS / "crash")]
+import pytest
 
-import crash  # noqa: E402
-import full  # noqa: E402
-import raw_http  # noqa: E402
-import torn  # noqa: E402
-from lives import BINARY, EXIT_DAMAGED, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server, until  # noqa: E402
-from millrace_process import binary  # noqa: E402
+import crash
+import full
+import raw_http
+import torn
+from lives import BINARY, EXIT_DAMAGED, EXIT_DEVICE, EXIT_SETTINGS, EXIT_SYSTEM, expect, server, until
+from markers import full_except_first
+from millrace_process import binary
+
+pytestmark = pytest.mark.every_driver
 
 # A fault of the log's device, and what the last line must say of it.
 DEATHS = [
@@ -37,84 +31,73 @@ DEATHS = [
     ("write:short", "write .* only [0-9]+ of [0-9]+ bytes"),
     ("write:enospc", "write .* No space left on device"),
 ]
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--driver", default="auto")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--times", type=int, default=1)
-    parser.add_argument("--only", default="", help="checks whose name has this in it")
-    options = parser.parse_args()
-    passed = failed = 0
-    with tempfile.TemporaryDirectory(prefix="millrace-faults-") as folder:
-        for number, (name, check) in enumerate(checks(options)):
-            if options.only not in name:
-                continue
-            started = time.monotonic()
-            place = pathlib.Path(folder) / str(number)
-            place.mkdir()
-            try:
-                note = check(place) or ""
-                passed += 1
-                print(f"ok     {name} ({time.monotonic() - started:.1f} s) {note}", flush=True)
-            except Exception as problem:
-                failed += 1
-                print(f"FAILED {name}: {type(problem).__name__}: {problem}", flush=True)
-                for log in place.glob("*.log"):
-                    print(f"{log} ends:\n{log.read_text(errors='replace')[-3000:]}", flush=True)
-    print(f"{passed} passed, {failed} failed")
-    return 1 if failed else 0
-
-
-def checks(options):
-    driver = options.driver
-    rng = random.Random(options.seed)
-    yield "a default build makes no faults", lambda place: no_faults_by_default()
-    yield "a plan that is not known is refused", lambda place: wrong_plan(place, driver)
-    for _ in range(options.times):
-        for plan, said in DEATHS:
-            at = rng.randint(20, 300)
-            seed = rng.getrandbits(32)
-            yield (
-                f"{plan} at {at} ends the process, and nothing acknowledged is lost",
-                lambda place, plan=f"{plan}:at={at}", said=said, seed=seed: die(place, driver, plan, said, seed),
-            )
-    yield "a log that cannot be read costs those who read it", lambda place: unreadable(place, driver)
-    yield "a sector that is lost refuses the start by name", lambda place: unreadable_at_start(place, driver)
-    yield "what was read back is synced before it is served", lambda place: unsynced_at_start(place, driver)
-    yield "a slow device makes it slow", lambda place: slow(place, driver, "sync:slow=20,write:slow=1500:at=40,read:slow=50")
-    yield "a full file system stops appends until there is room", lambda place: full.file_system(place, driver)
-    for errno, said in [("emfile", "Too many open files"), ("enfile", "Too many open files"), ("enomem", "Cannot allocate memory")]:
-        yield (
-            f"{errno} at opening segments makes some wait, and nothing end",
-            lambda place, errno=errno, said=said: full.shortage(place, driver, errno, said),
-        )
-    for plan in ("checkpoint:enospc", "rename:eio"):
-        yield f"{plan} of checkpoints stops appends until it works", lambda place, plan=plan: full.checkpoint(place, driver, plan)
-    yield "a segment that fails now and then is made again", lambda place: full.now_and_then(place, driver)
-    for number in range(options.times):
-        seed = rng.getrandbits(32)
-        yield f"torn ends {number} keep all that was acknowledged", lambda place, seed=seed: torn.ends(place, driver, seed)
-
-
-# How a plan that is not known is refused: only a build with the feature has it. The variable's name is in every build.
+SHORTAGES = [("emfile", "Too many open files"), ("enfile", "Too many open files"), ("enomem", "Cannot allocate memory")]
+# The error for an unknown plan, which only a build with the feature contains. The variable's name is in every build.
 REFUSAL = b"MILLRACE_FAULTS: `"
 
 
-def no_faults_by_default():
-    expect(REFUSAL in pathlib.Path(BINARY).read_bytes(), f"{BINARY} was built without the feature")
-    default = pathlib.Path(binary())
-    if not default.exists():
-        return f"{default} is not there to be looked at"
-    expect(REFUSAL not in default.read_bytes(), f"{default} was built with the feature")
+@pytest.mark.full
+def test_a_default_build_cannot_inject_faults():
+    assert REFUSAL in pathlib.Path(BINARY).read_bytes(), f"{BINARY} was built without the feature"
+    assert REFUSAL not in pathlib.Path(binary()).read_bytes(), f"{binary()} was built with the feature"
 
 
-def wrong_plan(place, driver):
-    one = server(place, driver, "write:oops")
+def test_an_unknown_plan_is_rejected(tmp_path, driver):
+    one = server(tmp_path, driver, "write:oops")
     one.spawn()
-    expect(one.process.wait(30) == EXIT_SETTINGS, f"exit status {one.process.returncode}")
-    expect("`oops` of `write:oops` is not known" in one.log_end(), one.log_end())
+    assert one.process.wait(30) == EXIT_SETTINGS
+    assert "`oops` of `write:oops` is not known" in one.log_end()
+
+
+@pytest.mark.parametrize(("plan", "message"), full_except_first(DEATHS))
+def test_a_failed_log_write_ends_the_process_and_loses_nothing(tmp_path_factory, driver, seed, rounds, plan, message):
+    rng = random.Random(f"{seed} {plan}")
+    for _ in range(rounds()):
+        die(tmp_path_factory.mktemp("write"), driver, f"{plan}:at={rng.randint(20, 300)}", message, rng.getrandbits(32))
+
+
+def test_a_read_error_fails_only_the_affected_reads(tmp_path, driver):
+    unreadable(tmp_path, driver)
+
+
+def test_an_unreadable_sector_prevents_start_up(tmp_path, driver):
+    unreadable_at_start(tmp_path, driver)
+
+
+def test_recovered_extents_are_synced_before_they_are_served(tmp_path, driver):
+    unsynced_at_start(tmp_path, driver)
+
+
+def test_a_slow_device_delays_requests_but_fails_none(tmp_path, driver):
+    slow(tmp_path, driver, "sync:slow=20,write:slow=1500:at=40,read:slow=50")
+
+
+def test_a_full_file_system_stops_appends_until_space_is_freed(tmp_path, driver):
+    full.file_system(tmp_path, driver)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("errno", "message"), SHORTAGES)
+def test_resource_exhaustion_while_opening_segments_only_delays_requests(tmp_path, driver, errno, message):
+    full.shortage(tmp_path, driver, errno, message)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("plan", ["checkpoint:enospc", "rename:eio"])
+def test_failing_checkpoints_stop_appends_until_one_succeeds(tmp_path, driver, plan):
+    full.checkpoint(tmp_path, driver, plan)
+
+
+@pytest.mark.full
+def test_failed_segment_preparation_is_retried(tmp_path, driver):
+    full.now_and_then(tmp_path, driver)
+
+
+@pytest.mark.full
+def test_torn_writes_lose_no_acknowledged_record(tmp_path_factory, driver, seed, rounds):
+    rng = random.Random(seed)
+    for _ in range(rounds()):
+        torn.ends(tmp_path_factory.mktemp("torn"), driver, rng.getrandbits(32))
 
 
 def die(place, driver, plan, said, seed):
@@ -254,7 +237,3 @@ def slow(place, driver, plan):
         tails = [raw_http.Basin(again.target, basin.name).stream(f"s{number}").tail()["seq_num"] for number in range(4)]
         expect(sum(tails) == sum(counts), f"{sum(counts)} acknowledged, {sum(tails)} there")
     return f"{sum(counts)} appends, the slowest {max(slowest):.1f} s"
-
-
-if __name__ == "__main__":
-    sys.exit(main())

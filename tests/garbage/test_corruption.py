@@ -11,11 +11,15 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 import raw_http
+from markers import full_except_first
 from millrace_process import START_SECONDS_MAX, Millrace, binary
 
+pytestmark = pytest.mark.xdist_group("corruption")
+
 SECTOR_BYTES = 4096
-RANDOM_FLIPS = 12
 # Small segments, so that sixty MiB fill several; one shard, so that its log holds everything.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"]
 # Only the last extents, which no later one vouches for, may be taken for torn: a few appends of four records at most.
@@ -26,26 +30,52 @@ class Failure(Exception):
     """A promise of the server is broken."""
 
 
-def checks(folder, options):
-    """`(name, check)` pairs; the first writes the data that the others copy and damage."""
-    original = Original(folder / "original", options.driver)
-    yield "data is written and the server stops", original.write
-    if not original.records:
-        return
-    yield "a second server on the same directory refuses to start", original.second_server
-    yield "an undamaged copy starts with every record", lambda: Damaged(original, "whole").expect_all()
-    if original.can_inspect():
-        yield "`millrace inspect` lists the extents", original.inspect
-    rng = random.Random(f"{options.seed} damage")
-    for part in (0.2, 0.5, 0.8):
-        yield f"a flipped byte {part:.0%} into the log is refused", lambda part=part: Damaged(original, "flip").flip_in_log(part)
-    yield "a damaged log starts with --accept-data-loss, up to the damage", lambda: Damaged(original, "accept").accept_loss()
-    yield "a torn last extent is cut off", lambda: Damaged(original, "torn").tear_last_sector()
-    yield "a segment file cut short is refused, or read up to there", lambda: Damaged(original, "short").cut_last_segment()
-    yield "a missing segment in the middle is refused", lambda: Damaged(original, "missing").remove_middle_segment()
-    for number in range(RANDOM_FLIPS * options.times):
-        name = f"random damage {number} never serves wrong records"
-        yield name, lambda seed=rng.getrandbits(64): Damaged(original, "random").random_flip(random.Random(seed))
+@pytest.fixture(scope="module")
+def original(tmp_path_factory, driver):
+    """The data directory that each test copies and then corrupts."""
+    original = Original(tmp_path_factory.mktemp("corruption") / "original", driver)
+    original.write()
+    yield original
+    shutil.rmtree(original.data.parent)
+
+
+def test_a_second_server_on_the_same_directory_refuses_to_start(original):
+    original.second_server()
+
+
+def test_an_intact_copy_has_every_record(original):
+    Damaged(original, "whole").expect_all()
+
+
+def test_inspect_lists_the_extents(original):
+    original.inspect()
+
+
+@pytest.mark.parametrize("fraction", full_except_first([0.5, 0.2, 0.8]))
+def test_a_flipped_byte_in_the_log_prevents_start_up(original, fraction):
+    Damaged(original, "flip").flip_in_log(fraction)
+
+
+def test_accept_data_loss_serves_the_log_up_to_the_corruption(original):
+    Damaged(original, "accept").accept_loss()
+
+
+def test_a_torn_last_extent_is_truncated(original):
+    Damaged(original, "torn").tear_last_sector()
+
+
+def test_a_truncated_segment_is_rejected_or_read_to_its_end(original):
+    Damaged(original, "short").cut_last_segment()
+
+
+def test_a_missing_segment_prevents_start_up(original):
+    Damaged(original, "missing").remove_middle_segment()
+
+
+def test_random_corruption_never_yields_wrong_records(original, seed, rounds):
+    rng = random.Random(f"{seed} damage")
+    for _ in range(rounds(default=2, full=12)):
+        Damaged(original, "random").random_flip(random.Random(rng.getrandbits(64)))
 
 
 class Unreadable(Exception):
@@ -101,12 +131,6 @@ class Original:
     def run_inspect(self):
         command = [binary(), "inspect", "--extents", "--streams", str(self.copy("inspect"))]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, errors="replace")
-
-    def can_inspect(self):
-        able = "has no reader of data directories yet" not in self.run_inspect().stderr
-        if not able:
-            print("skip   `millrace inspect`: this version says it cannot")
-        return able
 
     def inspect(self):
         done = self.run_inspect()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Cuts the power below a real file system, and takes sectors away: what `kill -9` and a disk in memory do not show.
 
 A server runs on ext4 on a loop device over a disk that remembers writes and flushes (disk.py), while clients append and
@@ -9,33 +8,27 @@ after its acknowledgement, shows. As a control the disk also forgets the last fl
 Then the same below a follower of a cluster whose third node is down. The leader stays away afterwards: what the other two
 serve, the follower has kept.
 
-  tests/power/power.py --driver inline --cuts 12 --seed 1      what CI runs, where root, /dev/fuse and loop devices are
-  tests/power/power.py --possible                              whether they are; else why not, and status 1
+These tests need root, /dev/fuse and loop devices, and are skipped without them.
 
 The seed fixes places and sectors; what is written there stays the machine's own.
 """
 
-import argparse
 import contextlib
 import os
-import pathlib
 import random
 import re
 import shutil
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 
-TESTS = pathlib.Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(TESTS), str(TESTS / "crash")]
+import pytest
 
-import crash  # noqa: E402
-import disk  # noqa: E402
-import raw_http  # noqa: E402
-from millrace_cluster import READY_SECONDS_MAX, Cluster  # noqa: E402
-from millrace_process import Millrace, binary  # noqa: E402
+import crash
+import disk
+import raw_http
+from millrace_cluster import READY_SECONDS_MAX, Cluster
+from millrace_process import Millrace, binary
 
 DISK_BYTES = 160 << 20
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "112MiB", "--cache-bytes-max", "16MiB"]
@@ -45,54 +38,36 @@ EXIT_DAMAGED = 65
 FLUSHES_FORGOTTEN = 10
 # Acknowledged batches of a client that its trims leave.
 KEPT_COUNT = 20
+LOAD_SECONDS = 8
 
 
 class Failure(Exception):
     """A promise of the server is broken."""
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--driver", default="auto")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--cuts", type=int, default=12)
-    parser.add_argument("--follower-cuts", type=int, default=0)
-    parser.add_argument("--seconds", type=float, default=8, help="how long clients append")
-    parser.add_argument("--possible", action="store_true")
-    options = parser.parse_args()
-    why = disk.is_possible()
-    if why or options.possible:
-        print(why)
-        return 1 if why else 0
-    tally = {"passed": 0, "failed": 0}
+@pytest.fixture(autouse=True)
+def skip_without_loop_devices():
+    if reason := disk.is_possible():
+        pytest.skip(f"cannot simulate power loss: {reason}")
 
-    def check(name, work, *arguments):
-        started = time.monotonic()
-        try:
-            note = work(*arguments)
-            tally["passed"] += 1
-            print(f"ok     {name} ({time.monotonic() - started:.1f} s) {note}", flush=True)
-        except Exception as problem:
-            tally["failed"] += 1
-            print(f"FAILED {name}: {type(problem).__name__}: {problem}", flush=True)
 
-    with tempfile.TemporaryDirectory(prefix="millrace-power-") as folder:
-        folder = pathlib.Path(folder)
-        rng = random.Random(options.seed)
-        with disk.Disk(folder / "disk", DISK_BYTES) as live:
-            live.format_and_mount()
-            history = History(live)
-            check("clients append on a disk that remembers", append, live, history, options, rng)
-            cut = disk.PowerCut(live)
-            check("a sector that is lost refuses the start by name", lose_a_sector, live, options.driver)
-        places = sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(options.cuts))
-        for place in places:
-            check(f"the power is cut at {place}", cut_at, folder, cut, place, history, options.driver, rng)
-        check("a disk that forgets flushes is noticed", forget, folder, disk.PowerCut(live), history, options.driver, rng)
-        if options.follower_cuts:
-            check("the power of a follower is cut", cut_follower, folder / "cluster", options, rng)
-    print(f"{tally['passed']} passed, {tally['failed']} failed")
-    return 1 if tally["failed"] else 0
+@pytest.mark.every_driver
+def test_acknowledged_records_survive_power_loss(tmp_path, driver, seed, rounds):
+    rng = random.Random(seed)
+    with disk.Disk(tmp_path / "disk", DISK_BYTES) as live:
+        live.format_and_mount()
+        history = History(live)
+        print(append(live, history, driver, rng))
+        cut = disk.PowerCut(live)
+        print(lose_a_sector(live, driver))
+    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(rounds(default=2, full=12))):
+        print(f"power lost at write {place}:", cut_at(tmp_path, cut, place, history, driver, rng))
+    print(forget(tmp_path, disk.PowerCut(live), history, driver, rng))
+
+
+@pytest.mark.full
+def test_a_follower_keeps_acknowledged_records_after_power_loss(tmp_path, driver, seed, rounds):
+    cut_follower(tmp_path, driver, rounds(default=3, full=3), random.Random(seed))
 
 
 class History:
@@ -115,14 +90,14 @@ class History:
         return len(self.live.log)
 
 
-def append(live, history, options, rng):
-    server = Millrace(live.root / "data", options.driver, ARGUMENTS)
+def append(live, history, driver, rng):
+    server = Millrace(live.root / "data", driver, ARGUMENTS)
     server.log_path = live.folder / "server.log"
-    return load(server.start(), history, options.seconds, rng)
+    return load(server.start(), history, LOAD_SECONDS, rng)
 
 
-def cut_follower(folder, options, rng):
-    cluster = Cluster(folder, options.driver, ARGUMENTS)
+def cut_follower(folder, driver, cuts, rng):
+    cluster = Cluster(folder, driver, ARGUMENTS)
     leader, follower, behind = cluster.nodes
     with disk.Disk(folder / "disk", DISK_BYTES) as live:
         live.format_and_mount()
@@ -132,7 +107,7 @@ def cut_follower(folder, options, rng):
         with cluster:
             cluster.lead_by(leader)
             behind.kill_running()
-            note = load(leader, history, options.seconds / 2, rng)
+            print(load(leader, history, LOAD_SECONDS / 2, rng))
         cut = disk.PowerCut(live)
     as_it_was = behind.data.rename(folder / "behind")
 
@@ -154,9 +129,8 @@ def cut_follower(folder, options, rng):
             cluster.__exit__()
             shutil.rmtree(behind.data)
 
-    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(options.follower_cuts)):
-        cut_at(folder, cut, place, history, options.driver, rng, serve=serve)
-    return f"{options.follower_cuts} times; {note}"
+    for place in sorted(rng.randrange(history.ready, len(cut.log)) for _ in range(cuts)):
+        cut_at(folder, cut, place, history, driver, rng, serve=serve)
 
 
 def load(server, history, seconds, rng):
@@ -308,7 +282,3 @@ def forget(folder, cut, history, driver, rng):
         except (Failure, crash.ledger.Violation) as noticed:
             return f"{noticed}"[:80]
     raise Failure("no record was missed although the disk forgot flushes")
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,0 +1,11 @@
+"""Checks the alert rules in deploy/ with promtool."""
+
+from command import run
+
+
+def test_alert_rules_are_valid():
+    run("promtool", "check", "rules", "deploy/alerts.yml")
+
+
+def test_alert_rules_fire_only_for_their_conditions():
+    run("promtool", "test", "rules", "tests/alerts/alerts_test.yml")

@@ -1,0 +1,123 @@
+"""Runs the test suites that use S2's TypeScript, Go and Rust SDKs, and the suites that S2 publishes inside them."""
+
+import json
+import pathlib
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from command import run
+from millrace_cluster import Cluster
+from millrace_process import ROOT, Millrace, binary
+
+# No other toolchain is downloaded, and a dependency that is not pinned is an error.
+GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build"), "GOFLAGS": "-mod=readonly"}
+# The first group expects an error for metrics over 40 days, but the API now allows 90. The last test needs a server
+# that requires access tokens.
+GO_SKIPS = "^Test(Account|Basin|Stream)Metrics_InvalidTimeRange$|^TestClient_InvalidToken$"
+
+RUST_TARGET = ROOT / "target/foreign"
+RUST_ENVIRONMENT = {"CARGO_TARGET_DIR": str(RUST_TARGET), "CARGO_PROFILE_DEV_DEBUG": "0"}
+# The first needs tokens that other tests have issued. The second expects an error from an acknowledgement and
+# sometimes gets it from the preceding submit; tests/rust accepts both.
+RUST_SKIPS = ["list_access_tokens_with_limit", "append_session_for_non_existent_stream_errors"]
+
+
+def endpoints(target):
+    names = ["S2_TARGET", "S2_ACCOUNT_ENDPOINT", "S2_BASIN_ENDPOINT", "S2_LITE_ENDPOINT"]
+    return dict.fromkeys(names, target) | {"S2_ACCESS_TOKEN": "test"}
+
+
+def expect_passes(output, pattern):
+    """Guards against a suite that exits with 0 because it found no tests."""
+    assert re.search(pattern, output, re.MULTILINE), "no test ran"
+
+
+def test_typescript_sdk_and_browser(target):
+    output = run("node", "--test", "--test-timeout=120000", cwd=ROOT / "tests/node", environment={"S2_TARGET": target})
+    expect_passes(output, r"^(#|ℹ) pass [1-9]")
+
+
+def go_test(module, environment, *arguments):
+    folder = ROOT / "tests/go" / module
+    required = re.search(r"^go (\S+)", (folder / "go.mod").read_text(), re.MULTILINE)[1]
+    installed = run("go", "env", "GOVERSION", environment=GO_ENVIRONMENT)
+    if version(installed) < version(required):
+        pytest.skip(f"needs Go {required}, found {installed.strip()}")
+    command = ["go", "test", "-v", "-count=1", "-timeout=240s", *arguments]
+    expect_passes(run(*command, cwd=folder, environment=GO_ENVIRONMENT | environment), "^--- PASS")
+
+
+def version(text):
+    return [int(number) for number in re.search(r"\d+(\.\d+)+", text)[0].split(".")]
+
+
+def test_go_sdk(target):
+    go_test("rest", {"S2_TARGET": target}, "-vet=all", ".")
+
+
+@pytest.mark.full
+def test_published_go_suite(target):
+    go_test("rest", endpoints(target), "-skip", GO_SKIPS, "github.com/s2-streamstore/s2-sdk-go/s2")
+
+
+@pytest.mark.full
+@pytest.mark.ours
+def test_go_grpc_sdk(tmp_path):
+    """This SDK requires TLS, so the suite starts its own server."""
+    go_test("grpc", {"MILLRACE_BIN": binary(), "TMPDIR": str(tmp_path)}, "-vet=all", ".")
+
+
+@pytest.mark.full
+@pytest.mark.exclusive
+@pytest.mark.timeout(1800)
+class TestRust:
+    """These tests compile the SDKs and their dependencies, which takes several minutes."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def published_suite(cls):
+        """A function that runs the tests inside the `s2-sdk` crate, from a copy of its source."""
+        query = ["cargo", "metadata", "--locked", "--format-version=1", "--manifest-path=tests/rust/Cargo.toml"]
+        packages = json.loads(subprocess.check_output(query, cwd=ROOT))["packages"]
+        source = next(pathlib.Path(each["manifest_path"]).parent for each in packages if each["name"] == "s2-sdk")
+        copy = shutil.copytree(source, RUST_TARGET / "s2-sdk", dirs_exist_ok=True)
+        with open(copy / "Cargo.toml", "a") as manifest:
+            manifest.write("\n[workspace]\n")
+        command = ["cargo", "test", "--locked", "--no-default-features", "--features=rustls-ring", "--no-fail-fast"]
+        command += [f"--test={name}_ops" for name in ("account", "basin", "metrics", "stream")]
+        run(*command, "--no-run", cwd=copy, environment=RUST_ENVIRONMENT)
+
+        def run_suite(target, *skips):
+            arguments = [f"--skip={name}" for name in (*RUST_SKIPS, *skips)]
+            output = run(*command, "--", *arguments, cwd=copy, environment=RUST_ENVIRONMENT | endpoints(target))
+            expect_passes(output, r"test result: ok\. [1-9]")
+
+        return run_suite
+
+    def test_rust_sdks(self, target):
+        command = ["cargo", "test", "--locked", "--manifest-path=tests/rust/Cargo.toml"]
+        expect_passes(run(*command, environment=RUST_ENVIRONMENT | {"S2_TARGET": target}), r"test result: ok\. [1-9]")
+
+    def test_published_suite(self, published_suite, target):
+        published_suite(target)
+
+    @pytest.mark.ours
+    def test_published_suite_with_the_standard_class(self, published_suite, tmp_path, driver):
+        server = Millrace(tmp_path / "data", driver)
+        with server:
+            published_suite(server.target)
+            server.terminate()
+        server.arguments = ["--tier", f"file:{tmp_path}/tier", "--storage-class", "standard"]
+        with server:
+            # A stream cannot leave a storage class that has its own shard.
+            published_suite(server.target, "reconfigure_stream_storage_class_express")
+
+    @pytest.mark.ours
+    def test_published_suite_through_a_node_that_leads_no_group(self, published_suite, tmp_path, driver):
+        with Cluster(tmp_path, driver, ["--segment-bytes", "16MiB"]) as cluster:
+            node = cluster.nodes[0]
+            cluster.command("drain", "--data", node.data, node.peer).check_returncode()
+            published_suite(node.target)

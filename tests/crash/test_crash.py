@@ -1,0 +1,33 @@
+"""Kills a server under load, restarts it and verifies every acknowledgement. `crash.py` lists the invariants."""
+
+import random
+
+import pytest
+
+import crash
+from markers import skip_unless_driver_works
+from millrace_process import Millrace
+
+TRIM_SECONDS_MAX = 10
+
+
+def run_rounds(data, driver, seed, rounds):
+    server = Millrace(data, driver, crash.ARGUMENTS)
+    run = crash.Run(server, random.Random(seed), TRIM_SECONDS_MAX)
+    try:
+        for number in range(rounds):
+            print(f"round {number}: {run.round(number)}")
+    finally:
+        server.__exit__()
+    print(f"{run.starts} starts, {run.acked} batches acknowledged, {run.verified} records verified")
+
+
+@pytest.mark.every_driver
+def test_acknowledged_records_survive_crashes(tmp_path, driver, seed, rounds):
+    run_rounds(tmp_path / "data", driver, seed, rounds(default=6, full=12))
+
+
+@pytest.mark.parametrize("other_driver", ["glommio", "threads"])
+def test_the_other_drivers_recover_from_a_crash(tmp_path, other_driver, seed):
+    skip_unless_driver_works(other_driver)
+    run_rounds(tmp_path / "data", other_driver, seed, 2)

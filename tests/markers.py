@@ -1,0 +1,16 @@
+"""Helpers that select which tests run. The markers are declared in pytest.ini."""
+
+import pytest
+
+from millrace_process import has_io_uring
+
+
+def full_except_first(values):
+    """Returns parameters of which the default suite runs the first, and the full suite all."""
+    cases = [value if isinstance(value, tuple) else (value,) for value in values]
+    return [pytest.param(*case, marks=[pytest.mark.full] if index else []) for index, case in enumerate(cases)]
+
+
+def skip_unless_driver_works(driver):
+    if driver == "glommio" and not has_io_uring():
+        pytest.skip("the glommio driver needs io_uring")

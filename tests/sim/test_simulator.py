@@ -1,0 +1,66 @@
+"""Runs the deterministic simulator (docs/verification.md). `MILLRACE_SIM_BIN` names a build with planted bugs.
+
+The default suite runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The full
+suite runs each mode on all cores for a fixed time.
+"""
+
+import os
+import time
+
+import pytest
+
+from command import run
+from millrace_process import ROOT
+
+SIMULATOR = os.environ.get("MILLRACE_SIM_BIN") or ROOT / "target/debug/millrace-sim"
+ALL_CORES = f"--jobs {os.cpu_count()}"
+
+
+def simulate(arguments):
+    run("nice", "-n", "19", SIMULATOR, *arguments.split())
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--seeds 1..3 --minutes 1 --twice",
+        "--seeds 3..13 --minutes 1",
+        "--tier --seeds 1..6 --minutes 1",
+        "--nodes 3 --seeds 1..6 --minutes 1",
+        "--nodes 3 --tier --seeds 1..4 --minutes 1",
+        "--nodes 5 --seeds 1..2 --minutes 1 --twice",
+        "--classes --seeds 1..3 --minutes 1 --twice",
+    ],
+)
+def test_a_few_seeds_violate_no_invariant(arguments):
+    simulate(arguments)
+
+
+@pytest.mark.full
+@pytest.mark.exclusive
+@pytest.mark.timeout(0)
+class TestExhaustively:
+    @pytest.mark.parametrize(
+        "arguments",
+        [
+            "--seeds 1..7 --minutes 2 --twice",
+            "--list sim/seeds.txt",
+            f"--seeds 1..501 --minutes 2 {ALL_CORES} --within 80",
+            f"--nodes 3 --seeds 1..501 --minutes 1 {ALL_CORES} --within 80",
+            "--nodes 5 --seeds 1..11 --minutes 1 --twice",
+            f"--tier --seeds 1..201 --minutes 2 {ALL_CORES} --within 30",
+            f"--nodes 3 --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 30",
+            f"--classes --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
+        ],
+    )
+    def test_fixed_seeds_violate_no_invariant(self, arguments):
+        simulate(arguments)
+
+    def test_new_seeds_violate_no_invariant(self):
+        first = int(os.environ.get("SIM_SEED", time.time()))
+        simulate(f"--seeds {first}..{first + 100_000} --minutes 5 --within {os.environ.get('SIM_FRESH_SECONDS', 30)}")
+
+    def test_planted_bugs_are_caught(self):
+        """There is not enough time for all planted bugs, so the starting point rotates daily."""
+        first, seconds = int(time.time()) // 86_400 * 37, os.environ.get("MUTANTS_SECONDS", 120)
+        simulate(f"--mutants-quick docs/verification.md {ALL_CORES} --within {seconds} --first {first}")
