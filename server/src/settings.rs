@@ -113,8 +113,8 @@ settings! {
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Open append, read and SSE sessions per front; more are answered 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
-    /// Bytes a second that the read sessions of a front get together until they reach the tail, as long as anybody appends: so that
-    /// appends do not wait for them. 0: no limit
+    /// Bytes per second that the catch-up reads of one front share while append latency suffers. Otherwise they are not
+    /// limited. 0: never limit them
     catch_up_rate: ByteSize = ByteSize(256 << 20), "catch-up-rate", "MILLRACE_CATCH_UP_RATE";
     /// Allow plain HTTP, and no access tokens, on an address that is not loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]

@@ -316,10 +316,10 @@ impl Store {
         self.wake_pump();
     }
 
-    /// Whether appends go on, anywhere on this node.
+    /// Returns true while append latency suffers on this node, so that catch-up reads should slow down.
     #[must_use]
-    pub(crate) fn has_appends(&self) -> bool {
-        self.0.port.borrow().has_appends()
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.0.port.borrow().is_throttled()
     }
 
     /// Microseconds on the clock of all arrival times.

@@ -5,7 +5,6 @@ mod claim;
 pub(crate) mod contents;
 mod journal;
 pub(crate) mod rebuild;
-mod spare;
 mod store;
 mod turns;
 
@@ -255,7 +254,7 @@ impl Room {
         let compression = self.packing.compression;
         let made = aside(move || merge.perform(compression, objects)).await;
         let (chunk, object) = made.ok_or_else(|| Failure::NotNow("no thread".to_owned()))?.map_err(Failure::Lost)?;
-        self.stores.take(async { self.sender.create(name(group, id), object.into(), order.give_way()).await }).await?;
+        self.stores.take(self.sender.create(name(group, id), object.into(), order.throttle.clone())).await?;
         Ok(chunk)
     }
 

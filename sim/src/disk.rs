@@ -301,7 +301,7 @@ impl Disk {
             let bytes = self.bytes(cut.segment).get(start..start + len);
             bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
         };
-        let (stored, object) = cut.perform(PACKING, Vec::new(), block, log)?;
+        let (stored, object) = cut.perform(PACKING, block, log)?;
         if let Some(following) = cut.following(PACKING, block)?.filter(|_| stored.damaged.is_none()) {
             assert_eq!(following.after, stored.next, "a chunk ends where the next one was to begin");
         }

@@ -10,7 +10,6 @@ import json
 import select
 import socket
 import subprocess
-import threading
 import time
 
 import pytest
@@ -367,34 +366,6 @@ def test_limits_come_from_the_file_and_are_printed_as_they_are_read(tmp_path):
     assert 'stream-limits = ""' in printed
     config.write_text(printed)
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0
-
-
-def test_beside_appends_sessions_catch_up_no_faster_than_the_rate_and_then_follow(tmp_path):
-    with millrace_process.Millrace(tmp_path / "data", arguments=["--catch-up-rate", "4MiB"]) as server:
-        basin = raw_http.Account(server.target).create_basin()
-        stream, other, is_over = basin.create_stream(), basin.create_stream(), threading.Event()
-
-        def append_meanwhile():
-            while not is_over.wait(0.01):
-                other.append("meanwhile")
-
-        for _ in range(20):
-            assert stream.append("x" * 1_000_000).status == 200
-        appender = threading.Thread(target=append_meanwhile)
-        appender.start()
-        begun, found = time.monotonic(), []
-        try:
-            with raw_http.Session.read(stream, seq_num=0) as session:
-                session.read_head()
-                for count in (20, 21):
-                    while len(found) < count:
-                        found += [record["seq_num"] for record in raw_http.read_batch(session.read_frame()[1])["records"]]
-                    assert stream.append("new").status == 200
-        finally:
-            is_over.set()
-            appender.join()
-        assert found == list(range(21))
-        assert time.monotonic() - begun > 2, "4.3 s, unless the appender stood still"
 
 
 def test_nobody_is_held_back_for_appends_that_do_not_come(tmp_path):

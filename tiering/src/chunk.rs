@@ -56,12 +56,6 @@ impl Packing {
     pub const fn large_bytes(self) -> usize {
         self.chunk_bytes / 4
     }
-
-    /// A chunk that is full still takes the rest of a stream that is not large.
-    #[must_use]
-    pub const fn longest_bytes(self) -> usize {
-        self.chunk_bytes + self.large_bytes()
-    }
 }
 
 impl Default for Packing {
@@ -94,15 +88,8 @@ impl ChunkBuilder {
     /// Begins a chunk of a group.
     #[must_use]
     pub fn new(group: GroupId, id: ChunkId, compression: Compression) -> Self {
-        Self::within(Vec::new(), (group, id), compression)
-    }
-
-    /// The same in memory that was another object's.
-    #[must_use]
-    pub fn within(mut memory: Vec<u8>, (group, id): (GroupId, ChunkId), compression: Compression) -> Self {
-        memory.clear();
-        memory.extend_from_slice(&header(group, id));
-        let (rows, pages) = (Builder::new(TableId(id.number.into()), 0), PagesBuilder::behind(memory, compression));
+        let rows = Builder::new(TableId(id.number.into()), 0);
+        let pages = PagesBuilder::behind(header(group, id).to_vec(), compression);
         Self { id, rows, open: None, arrived_s: (u32::MAX, 0), pages }
     }
 
@@ -124,7 +111,7 @@ impl ChunkBuilder {
         Ok(())
     }
 
-    /// It will have about so many bytes: what is there is not moved for them again and again.
+    /// About so many more bytes will come: what is there is not moved for them again and again.
     pub fn reserve(&mut self, bytes: usize) {
         self.pages.reserve(bytes);
     }

@@ -20,11 +20,12 @@ use super::housekeeper::{Housekeeper, Job};
 use super::mailbox::Answer;
 use super::peers::PeerLanes;
 use super::seat::Seat;
+use super::throttle::LatencyMonitor;
 use super::tier::TierOrder;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
 use crate::event::{
-    Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure, ReadFailure, ReplyTo,
-    TableJob, TierDone,
+    Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure, ReadFailure, Reply,
+    ReplyTo, TableJob, TierDone,
 };
 use crate::log::Lsn;
 use crate::shard::{LongestSteps, ReplicationShown, Shard, ShardStats, StepKind};
@@ -132,6 +133,7 @@ pub(super) struct Carrier<M, D> {
     is_shown: bool,
     told: Told,
     measure: Measure,
+    latency: LatencyMonitor,
 }
 
 /// What steps take in processor time.
@@ -230,6 +232,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             is_shown: false,
             told: Told::default(),
             measure: Measure::default(),
+            latency: LatencyMonitor::new(seat.shared.throttle.clone()),
             seat,
         }
     }
@@ -386,9 +389,6 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             let Some((from, mail)) = inbox.heard.pop() else { break };
             match mail {
                 Mail::Replica(group, message, frames) => {
-                    if !frames.is_empty() {
-                        inbox.appends.came(now.mono_us);
-                    }
                     step(Event::Peer { from, group, message, frames: frames.into_iter().next().unwrap_or_default() });
                 }
                 Mail::Group(to, message) => step(Event::Group { to, message }),
@@ -424,8 +424,6 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 let Some(request) = lane.take() else { break };
                 if let Op::CancelFollow(token) = request.op {
                     cancelled.push((request.reply_to.front, token));
-                } else if let Op::Append(_) = request.op {
-                    inbox.appends.came(now.mono_us);
                 }
                 measure.step(machine, now, Event::Request(request), effects);
                 taken += 1;
@@ -497,13 +495,18 @@ impl<M: Machine, D: Device> Carrier<M, D> {
 
     fn carry(&mut self, effect: Effect) {
         match effect {
-            Effect::Reply { to: ReplyTo { front, token }, reply } => self.answer(front, Answer::Reply(token, reply)),
+            Effect::Reply { to: ReplyTo { front, token }, reply } => {
+                if let Reply::Appended(appended) = &reply {
+                    self.latency.record_append(&appended.times);
+                }
+                self.answer(front, Answer::Reply(token, reply));
+            }
             Effect::Publish(change) => self.seat.shared.basins.apply(change),
             Effect::PublishToken(change) => self.seat.shared.tokens.apply(change),
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.for_write(segment);
                 self.housekeeper.note_written(Lsn(lsn.0 + bytes.len() as u64));
-                self.seat.inbox().appends.wrote(bytes.len());
+                self.latency.record_write(bytes.len());
                 self.writes.push(ExtentWrite { lsn, file, offset, bytes });
             }
             Effect::ReadLog { id, segment, offset, len } => self.read(id, ReadFrom::Segment(segment), offset, len),
@@ -517,7 +520,12 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             Effect::Tier(job) => {
                 let tier = self.seat.shared.tier.as_ref().expect("only a shard with a tier asks for it");
                 let inbox = Arc::clone(self.seat.inbox());
-                tier.give(TierOrder::new(self.seat.beside(), job, &self.files, inbox));
+                tier.give(TierOrder::new(
+                    (self.seat.shard, self.seat.shared.throttle.clone()),
+                    job,
+                    &self.files,
+                    inbox,
+                ));
             }
             Effect::Pause => self.ended.push(Completion::Event(Event::Resumed)),
             Effect::PrepareSegment { segment, recycled, header } => {
@@ -575,7 +583,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         match self.files.for_read(from) {
             Ok(file) => {
                 let read = LogRead::new(id, file, offset, len);
-                self.device.read(if self.seat.shared.has_appends() { read.in_parts() } else { read });
+                self.device.read(if self.seat.shared.throttle.is_active() { read.in_parts() } else { read });
             }
             Err(error) => {
                 let reason = format!("open a file of the log for reading: {error}");

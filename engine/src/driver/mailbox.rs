@@ -12,18 +12,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use model::{GroupId, ShardId};
 use replication::ReplicaId;
 
-use super::appends::Appends;
 use super::clock::Clock;
 use super::doorbell::Doorbell;
 use super::peers::{Heard, PeerLanes};
+use super::throttle::Throttle;
 use super::transfer::Completion;
 use crate::event::{Event, GroupMessage, Mail, Op, Reply, ReplyTo, Request};
 
@@ -87,10 +87,6 @@ pub(super) struct Inbox {
     pub(super) drain: AtomicBool,
     /// The thread shall end.
     pub(super) stop: AtomicBool,
-    /// Whether more appends are expected.
-    pub(super) appends: Appends,
-    /// Held by who reads the shard's log for the tier meanwhile. The shard never takes it.
-    pub(super) tier_reads: Mutex<()>,
 }
 
 impl Inbox {
@@ -104,8 +100,6 @@ impl Inbox {
             tiered: SegQueue::new(),
             drain: AtomicBool::new(false),
             stop: AtomicBool::new(false),
-            appends: Appends::default(),
-            tier_reads: Mutex::default(),
         })
     }
 
@@ -155,6 +149,7 @@ impl Inbox {
 pub struct FrontPort {
     front: u16,
     clock: Clock,
+    throttle: Throttle,
     doorbell: Arc<Doorbell>,
     lanes: Vec<PortLane>,
     peers: Option<Arc<PeerLanes>>,
@@ -180,7 +175,7 @@ struct PortLane {
 impl FrontPort {
     pub(super) fn new(
         front: u16,
-        clock: Clock,
+        (clock, throttle): (Clock, Throttle),
         doorbell: Arc<Doorbell>,
         shards: &[Arc<Inbox>],
         outstanding_max: usize,
@@ -198,7 +193,7 @@ impl FrontPort {
                 dirty: false,
             })
             .collect();
-        Self { front, clock, doorbell, lanes, peers }
+        Self { front, clock, throttle, doorbell, lanes, peers }
     }
 
     /// Which front this is.
@@ -370,11 +365,10 @@ impl FrontPort {
         self.clock.mono_us()
     }
 
-    /// Whether appends go on, at any shard of this node.
+    /// Returns true while append latency suffers on any shard of this node, so that catch-up reads should slow down.
     #[must_use]
-    pub fn has_appends(&self) -> bool {
-        let now_us = self.now_us();
-        self.lanes.iter().any(|lane| lane.shard.appends.go_on(now_us))
+    pub fn is_throttled(&self) -> bool {
+        self.throttle.is_active()
     }
 
     /// Requests that may be sent to a shard before its lane is full.

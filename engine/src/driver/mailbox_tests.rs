@@ -14,7 +14,8 @@ fn port(shards_count: usize, outstanding_max: usize) -> (FrontPort, Vec<Arc<Inbo
     let inboxes: Vec<_> =
         (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::new(Lane::new(outstanding_max))]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
-    (FrontPort::new(0, Clock::start(), doorbell, &inboxes, outstanding_max, None), inboxes)
+    let clock = Clock::start();
+    (FrontPort::new(0, (clock, Throttle::new(clock)), doorbell, &inboxes, outstanding_max, None), inboxes)
 }
 
 fn target() -> Target {

@@ -9,7 +9,6 @@
 //! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard`, `journal` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
 //! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads`, `class` < `node`.
 
-mod appends;
 mod basins;
 mod carry;
 mod class;
@@ -23,7 +22,6 @@ mod doorbell;
 #[cfg(feature = "faults")]
 pub mod faults;
 mod files;
-mod give_way;
 mod glommio;
 mod guard;
 mod housekeeper;
@@ -41,6 +39,7 @@ mod ring;
 mod seat;
 mod tables;
 mod threads;
+mod throttle;
 mod tier;
 mod tokens;
 mod transfer;
@@ -51,7 +50,6 @@ pub use clock::Clock;
 pub use config::{Driver, NodeConfig, Recorded, ShardLimits, default_shards_count};
 pub use device::{DeviceProbe, DurabilityOp, probe_device};
 pub use directory::{check_has_no_log, record_directory, regroup_directory};
-pub use give_way::GiveWay;
 pub use guard::before_exit;
 pub use inline::{HostedRest, HostedShard, RunningShard};
 pub use inspect::{Inspection, inspect_directory};
@@ -62,6 +60,7 @@ pub use owner::{DirectoryUser, directory_user, is_owner};
 pub use peers::Leaders;
 pub use report::{DriverKind, MemoryBudget, NodeReport, StartError, count};
 pub use restore::{restore_class, restore_directory};
+pub use throttle::Throttle;
 pub use tier::{TierDesk, TierOrder};
 pub use tokens::{Grant, NEWS_TIME_MAX, TokenDirectory};
 

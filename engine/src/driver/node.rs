@@ -30,6 +30,7 @@ use super::report::{DriverKind, NodeReport, StartError};
 use super::ring::LogRing;
 use super::seat::{Board, Room, Seat, Shared};
 use super::threads::HelperThreads;
+use super::throttle::Throttle;
 use super::tokens::TokenDirectory;
 use super::{glommio, threads};
 use crate::log::SegmentNo;
@@ -121,7 +122,14 @@ impl Node {
         let port = |front| {
             let doorbell = Arc::clone(&shared.fronts[usize::from(front)]);
             let (outstanding_max, peers) = (config.lane_outstanding_max(), shared.peers.clone());
-            Some(FrontPort::new(front, shared.clock, doorbell, &shared.inboxes, outstanding_max, peers))
+            Some(FrontPort::new(
+                front,
+                (shared.clock, shared.throttle.clone()),
+                doorbell,
+                &shared.inboxes,
+                outstanding_max,
+                peers,
+            ))
         };
         let ports = Mutex::new((0..config.fronts).map(port).collect());
         Ok(Self { shared, report, ports, threads, hosted: Mutex::new(hosted), directory })
@@ -283,8 +291,10 @@ fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) ->
     let fronts = (0..config.fronts).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
     let routes = Routes::of_one_node(directory.recorded.placement).with_classes(config.classes());
     let peers = PeerLanes::new(&config.voters, &routes, config.fronts).map(Arc::new);
+    let clock = Clock::start();
     Ok(Arc::new(Shared {
-        clock: Clock::start(),
+        clock,
+        throttle: Throttle::new(clock),
         durability: device.durability(),
         write_here_bytes_max: config.write_here_bytes_max,
         routes,

@@ -10,9 +10,9 @@ use super::clock::Clock;
 use super::device::DurabilityOp;
 use super::doorbell::Doorbell;
 use super::files::LogDir;
-use super::give_way::Beside;
 use super::mailbox::Inbox;
 use super::peers::PeerLanes;
+use super::throttle::Throttle;
 use super::tier::TierDesk;
 use super::tokens::TokenDirectory;
 use crate::shard::{ShardConfig, ShardStats};
@@ -21,6 +21,7 @@ use crate::shard::{ShardConfig, ShardStats};
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) clock: Clock,
+    pub(super) throttle: Throttle,
     pub(super) durability: DurabilityOp,
     pub(super) write_here_bytes_max: usize,
     pub(super) routes: Routes,
@@ -36,14 +37,6 @@ pub(super) struct Shared {
     pub(super) fronts: Vec<Arc<Doorbell>>,
     /// By shard.
     pub(super) boards: Vec<Board>,
-}
-
-impl Shared {
-    /// Whether appends go on, at any shard: all have the same disk.
-    pub(super) fn has_appends(&self) -> bool {
-        let now_us = self.clock.mono_us();
-        self.inboxes.iter().any(|inbox| inbox.appends.go_on(now_us))
-    }
 }
 
 /// What a shard shows of itself, as it was when it last rested or [`super::carry::SHOW_US`] ago.
@@ -79,10 +72,6 @@ pub(super) struct Seat {
 impl Seat {
     pub(super) fn inbox(&self) -> &Arc<Inbox> {
         &self.shared.inboxes[usize::from(self.shard.0)]
-    }
-
-    pub(super) fn beside(&self) -> Beside {
-        Beside { shard: self.shard, clock: self.shared.clock, inboxes: Arc::clone(&self.shared.inboxes) }
     }
 
     pub(super) fn board(&self) -> &Board {

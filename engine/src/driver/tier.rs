@@ -17,9 +17,9 @@ use table::{Block, BlockAt, Table, TableId};
 use tiering::{Failure, Packing};
 
 use super::files::{For, LogDir, SegmentFiles, open_log_file};
-use super::give_way::{Beside, GiveWay};
 use super::mailbox::Inbox;
 use super::tables::ReadAhead;
+use super::throttle::Throttle;
 use crate::event::{Cut, Event, Piece, Stored, TierDone, TierJob};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;
@@ -35,7 +35,8 @@ pub struct TierOrder {
     pub shard: ShardId,
     /// What.
     pub job: TierJob,
-    beside: Beside,
+    /// Limits the job's disk transfers while append latency suffers.
+    pub throttle: Throttle,
     log: LogDir,
     /// Whether that is written past the kernel's cache.
     is_direct: bool,
@@ -62,26 +63,25 @@ impl Debug for TierDesk {
 }
 
 impl TierOrder {
-    pub(super) fn new(beside: Beside, job: TierJob, files: &SegmentFiles, inbox: Arc<Inbox>) -> Self {
+    pub(super) fn new(
+        (shard, throttle): (ShardId, Throttle),
+        job: TierJob,
+        files: &SegmentFiles,
+        inbox: Arc<Inbox>,
+    ) -> Self {
         let (log, is_direct) = (files.log().clone(), files.is_direct());
-        Self { shard: beside.shard, job, beside, log, is_direct, inbox, is_done: false }
+        Self { shard, job, throttle, log, is_direct, inbox, is_done: false }
     }
 
-    /// For a chunk of it that is written from now on.
-    #[must_use]
-    pub fn give_way(&self) -> GiveWay {
-        GiveWay::begin(self.beside.clone())
-    }
-
-    /// Makes the object of a [`TierJob::Store`] in `memory`. Reads files: takes long.
+    /// Makes the object of a [`TierJob::Store`]. Reads files: takes long.
     ///
     /// # Errors
     /// When a file cannot be read, or is damaged.
-    pub fn cut(&self, cut: &Cut, packing: Packing, memory: Vec<u8>) -> Result<(Stored, Vec<u8>), String> {
+    pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
         let path = self.log.segment(cut.segment);
         let segment = File::open(&path).map_err(|error| self.failed(&error))?;
         let direct = self.is_direct.then(|| open_log_file(&path, true, For::Reads).ok()).flatten();
-        let (buffers, mut give_way) = (BufferPool::new(DIRECT_BYTES_MAX, 1), self.give_way());
+        let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
         let part = |Piece { offset, len, is_read_once }| {
             // To go through the kernel's cache takes more than all else that is done with it.
             if let Some(direct) = direct.as_ref().filter(|_| is_read_once && len <= DIRECT_BYTES_MAX) {
@@ -89,12 +89,10 @@ impl TierOrder {
                 let read = |part: Range<usize>| {
                     direct.read_exact_at(&mut buffer.as_mut_slice()[part.clone()], offset + part.start as u64)
                 };
-                if give_way.read(len, read).is_ok() {
+                if self.throttle.in_parts(len, read).is_ok() {
                     return Ok(Some(Bytes::from_owner(buffer).slice(..len)));
                 }
             }
-            // Most of such a piece may be of other groups: it is no progress.
-            give_way.pause();
             let mut bytes = vec![0; len];
             for _ in 0..READS {
                 match segment.read_exact_at(&mut bytes, offset) {
@@ -110,7 +108,7 @@ impl TierOrder {
         if let Ok(done) = File::open(self.log.segment(SegmentNo(cut.segment.0.saturating_sub(2)))) {
             let _ = fadvise(&done, 0, None, Advice::DontNeed);
         }
-        cut.perform(packing, memory, self.blocks(), part)
+        cut.perform(packing, self.blocks(), part)
     }
 
     /// See [`Cut::following`]. Reads files.

@@ -12,6 +12,7 @@ use super::device::DurabilityOp;
 #[cfg(feature = "faults")]
 use super::faults::{self, Point};
 use super::files::{SegmentFile, is_shortage};
+use super::throttle::THROTTLED_PART_BYTES;
 use crate::event::{Event, LogReadId, ReadFailure};
 use crate::log::buffer::AlignedBuf;
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
@@ -110,7 +111,7 @@ impl LogRead {
 
     /// The same in small parts, one after the other: a write that comes meanwhile waits for one of them, and not for all.
     pub(super) fn in_parts(self) -> Self {
-        Self { part_bytes_max: PART_BYTES_MAX, ..self }
+        Self { part_bytes_max: THROTTLED_PART_BYTES, ..self }
     }
 
     /// What the device is asked for next: where that is in the file, and where it goes.
@@ -181,6 +182,4 @@ pub(super) trait Device {
     fn in_flight(&self) -> usize;
 }
 
-/// A device takes some 0.1 ms for it, and is nearly as fast as with larger ones.
-const PART_BYTES_MAX: usize = 256 << 10;
-const _: () = assert!(PART_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
+const _: () = assert!(THROTTLED_PART_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -62,23 +62,22 @@ impl WriteThrough {
 impl Cut {
     /// Gathers the frames, with the blocks of tables that `block` gives and the parts of the segment that `log` gives,
     /// or none when the device does not give it back. Returns what its group is to be told once the object is stored,
-    /// and the object, which is made in `memory`.
+    /// and the object.
     ///
     /// # Errors
     /// What `block` and `log` say.
     pub fn perform(
         &self,
         packing: Packing,
-        memory: Vec<u8>,
         block: impl FnMut(&Table, BlockAt) -> Result<Block, String>,
         mut log: impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<(Stored, Vec<u8>), String> {
         let mut rows = Rows::new(self, packing, block);
-        let mut chunk = ChunkBuilder::within(memory, (self.group, self.id), packing.compression);
+        let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
         let (mut last, mut damaged, mut lacks_damaged) = (self.after, None, false);
         'rows: while let Some(some) = Some(rows.take(SORTED_BYTES)?).filter(|some| !some.is_empty()) {
             if rows.are_large() && last == self.after {
-                chunk.reserve(packing.longest_bytes());
+                chunk.reserve(packing.chunk_bytes + packing.large_bytes());
             }
             let sorted = if rows.are_large() { Sorted::default() } else { Sorted::of(self, &some, &mut log)? };
             for row in some {

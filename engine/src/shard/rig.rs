@@ -410,8 +410,7 @@ impl Rig {
                         self.cut_bytes += len as u64;
                         Ok(Some(segments[&cut.segment][offset as usize..][..len].to_vec().into()))
                     };
-                    let (stored, object) =
-                        cut.perform(self.packing, vec![7; 100], block, log).expect("nothing is damaged");
+                    let (stored, object) = cut.perform(self.packing, block, log).expect("nothing is damaged");
                     if stored.chunk.is_some() {
                         tier.put(cut.group, cut.id, object);
                     }

@@ -1,5 +1,4 @@
-//! How fast sessions get what was written before they came, while anybody appends (`--catch-up-rate`). A thread or a disk that serves them as
-//! fast as it goes lets appends wait, however few reads are under way: only pauses help (docs/adr/0029).
+//! The rate limit for catch-up reads (`--catch-up-rate`). It applies only while append latency suffers (ADR 0041).
 //!
 //! Every session reaches the tail all the same, and none is silent for so long that its client gives up.
 

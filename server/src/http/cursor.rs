@@ -358,9 +358,9 @@ impl Cursor {
         (turn > now).then_some(turn)
     }
 
-    /// Nobody is held back for appends that do not come.
+    /// Returns the rate limit, if it applies now.
     fn paced(&self) -> Option<&CatchUp> {
-        self.catch_up.as_ref().filter(|_| self.store.has_appends())
+        self.catch_up.as_ref().filter(|_| self.store.is_throttled())
     }
 
     const fn at_tail(&self) -> bool {

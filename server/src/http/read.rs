@@ -149,8 +149,8 @@ pub(crate) async fn open(
     not_deleting(basin)?;
     let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &config));
     let (shard, target) = caller.back.router.target(basin, stream);
-    // A session begins with little where many read, or somebody appends.
-    let reads_ahead = purpose == Purpose::Sessions && !caller.back.store.has_appends();
+    // A session begins with one batch if memory is short or reads are throttled.
+    let reads_ahead = purpose == Purpose::Sessions && !caller.back.store.is_throttled();
     let ahead = if reads_ahead { party.charge_spare(purpose, READ_BYTES_MAX) } else { None };
     let (charge, batches) = match ahead {
         Some(charge) => (charge, READ_BATCHES),

@@ -1,9 +1,9 @@
 //! What the tier does in bulk stands behind whoever appends, when they want the same processor: to make chunks, and to send them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use engine::driver::GiveWay;
+use engine::driver::Throttle;
 use tiering::bucket::{Bucket, InParts};
 use tiering::{Failure, create};
 use tokio::sync::oneshot;
@@ -24,11 +24,8 @@ impl Sender {
     }
 
     /// See [`create`].
-    pub(super) async fn create(&self, name: String, object: Bytes, give_way: GiveWay) -> Result<(), Failure> {
-        let give_way = Mutex::new(give_way);
-        let parts = InParts(Arc::new(move |bytes, write| {
-            give_way.lock().unwrap_or_else(PoisonError::into_inner).in_parts(bytes, write)
-        }));
+    pub(super) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), Failure> {
+        let parts = InParts(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
         // It ends with this, should nobody wait any more.
         let (mut sending, bucket) = (JoinSet::new(), self.bucket.writing(parts));
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());

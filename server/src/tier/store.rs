@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::Bytes;
-use engine::driver::TierOrder;
+use engine::driver::{Throttle, TierOrder};
 use engine::event::{Cut, Stored, TierDone};
 use model::ShardId;
 use tiering::{Packing, name};
@@ -13,34 +12,28 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::Room;
 use super::behind::aside;
-use super::spare::Spare;
 
-/// Memory for chunks that are made of logs or on their way, by shard.
+/// Memory for chunks that are made of logs or on their way, by shard, in MiB. Without any, the next one waits.
 #[derive(Default)]
-pub(super) struct Cutting(Mutex<BTreeMap<ShardId, Share>>);
-
-/// What a shard may still take, and what it has kept.
-type Share = (Arc<Semaphore>, Arc<Spare>);
+pub(super) struct Cutting(Mutex<BTreeMap<ShardId, Arc<Semaphore>>>);
 
 impl Cutting {
     /// Of each shard.
     pub(super) fn bytes_max(packing: Packing) -> u64 {
-        (u64::from(CHUNKS * making_mib(packing)) << 20) + Spare::bytes_max(packing)
+        u64::from(CHUNKS * making_mib(packing)) << 20
     }
 
-    /// What it takes to make one, in MiB. Without so much, it waits.
-    async fn take(&self, shard: ShardId, packing: Packing) -> (OwnedSemaphorePermit, Arc<Spare>) {
-        let all = || (Arc::new(Semaphore::new((CHUNKS * making_mib(packing)) as usize)), Spare::new(packing));
-        let (memory, spare) =
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(shard).or_insert_with(all).clone();
-        (memory.acquire_many_owned(making_mib(packing)).await.expect("nobody closes it"), spare)
+    /// What it takes to make one.
+    async fn take(&self, shard: ShardId, packing: Packing) -> OwnedSemaphorePermit {
+        let all = || Arc::new(Semaphore::new((CHUNKS * making_mib(packing)) as usize));
+        let memory = Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(shard).or_insert_with(all));
+        memory.acquire_many_owned(making_mib(packing)).await.expect("nobody closes it")
     }
 }
 
 /// A chunk among those of its job.
 struct Turn {
     memory: OwnedSemaphorePermit,
-    spare: Arc<Spare>,
     /// Is told the next one, before this one is made.
     following: oneshot::Sender<Option<Cut>>,
     /// Whether the one before has come to where this one begins,
@@ -54,9 +47,9 @@ impl Room {
         let (group, order) = (first.group, Arc::new(order));
         let (mut next, mut chunks, mut before) = (Some(first), Vec::new(), None);
         while let Some(cut) = next.take() {
-            let (memory, spare) = self.cutting.take(order.shard, self.packing).await;
+            let memory = self.cutting.take(order.shard, self.packing).await;
             let ((following, planned), (is_whole, was_whole)) = (oneshot::channel(), oneshot::channel());
-            let turn = Turn { memory, spare, following, before: before.replace(was_whole), is_whole };
+            let turn = Turn { memory, following, before: before.replace(was_whole), is_whole };
             chunks.push(tokio::spawn(Arc::clone(&self).make(Arc::clone(&order), cut, turn)));
             // What has failed is not made up for by more of the same.
             next = planned.await.ok().flatten().filter(|_| self.trouble.takes());
@@ -74,27 +67,29 @@ impl Room {
     }
 
     async fn make(self: Arc<Self>, order: Arc<TierOrder>, cut: Cut, turn: Turn) -> Result<Stored, String> {
-        let (Turn { mut memory, spare, following, before, is_whole }, packing) = (turn, self.packing);
-        let maker = Arc::clone(&order);
+        let (Turn { mut memory, following, before, is_whole }, packing) = (turn, self.packing);
+        let throttle = order.throttle.clone();
         let making = aside(move || {
             // What cannot be read for that cannot be read for the chunk either.
-            let _ = following.send(maker.following(&cut, packing).ok().flatten());
-            let (stored, object) = maker.cut(&cut, packing, spare.take())?;
-            Ok::<_, String>((stored, spare.lend(object), cut))
+            let _ = following.send(order.following(&cut, packing).ok().flatten());
+            order.cut(&cut, packing).map(|made| (made, cut))
         });
-        let (stored, object, cut) = making.await.ok_or("there is no thread to make a chunk")??;
+        let ((stored, mut object), cut) = making.await.ok_or("there is no thread to make a chunk")??;
         if let Some(before) = before
             && before.await != Ok(true)
         {
             return Err("the chunk before it ends elsewhere".to_owned());
         }
         let _ = is_whole.send(stored.damaged.is_none());
-        let unused_mib = memory.num_permits().saturating_sub(object.memory_bytes().div_ceil(1 << 20));
-        drop(memory.split(unused_mib));
-        self.put(&order, cut, stored, Bytes::from_owner(object)).await
+        if object.len() < object.capacity() / 2 {
+            object.shrink_to_fit();
+        }
+        let spare_mib = memory.num_permits().saturating_sub(object.capacity().div_ceil(1 << 20));
+        drop(memory.split(spare_mib));
+        self.put(cut, stored, object, throttle).await
     }
 
-    async fn put(&self, order: &TierOrder, cut: Cut, stored: Stored, object: Bytes) -> Result<Stored, String> {
+    async fn put(&self, cut: Cut, stored: Stored, object: Vec<u8>, throttle: Throttle) -> Result<Stored, String> {
         if let Some((key, _)) = cut.lent.filter(|_| stored.lacks_damaged) {
             tracing::error!(
                 "records from {} on of stream {} in group {} are damaged in segment {:016x}.seg, some of which no replica has: the tier \
@@ -107,8 +102,7 @@ impl Room {
         }
         if stored.chunk.is_some() {
             let name = name(cut.group, cut.id);
-            let create = async { self.sender.create(name, object, order.give_way()).await };
-            let put = self.stores.take(self.storing(create)).await;
+            let put = self.stores.take(self.storing(self.sender.create(name, object.into(), throttle))).await;
             put.map_err(|failure| format!("the tier: {failure}"))?;
             self.claim.use_it();
         }
@@ -118,7 +112,8 @@ impl Room {
 
 /// The longest chunk, and frames that are sorted for it.
 fn making_mib(packing: Packing) -> u32 {
-    u32::try_from(packing.longest_bytes().div_ceil(1 << 20)).expect("64 MiB at most") + SORTING_MIB
+    u32::try_from((packing.chunk_bytes + packing.large_bytes()).div_ceil(1 << 20)).expect("64 MiB at most")
+        + SORTING_MIB
 }
 
 /// There is memory to make so many at a time. More of them fit while they are on their way.

@@ -13,16 +13,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use model::ShardId;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::ClassRoom;
 use crate::driver::doorbell::Doorbell;
 use crate::driver::files::{For, LogDir, ReadFrom, SegmentFile, SegmentFiles, make_dir, make_file, open_log_file};
-use crate::driver::give_way::Beside;
 use crate::driver::image::DiskImage;
 use crate::driver::journal::{Begin, FileChange, Journal};
 use crate::driver::mailbox::Inbox;
 use crate::driver::tables::TableMaker;
+use crate::driver::throttle::Throttle;
 use crate::driver::tier::{TierDesk, TierOrder};
 use crate::driver::transfer::{Completion, LogRead};
 use crate::event::{
@@ -40,7 +41,8 @@ pub(super) struct Life {
     heard: Arc<SegQueue<Result<Heard, String>>>,
     /// Its own, for tables and the tier: a later life hears nothing of what this one has begun.
     inbox: Arc<Inbox>,
-    tier: (TierDesk, Beside),
+    tier: (TierDesk, ShardId),
+    throttle: Throttle,
     files: SegmentFiles,
     segment_bytes: u64,
     tables: TableMaker,
@@ -133,7 +135,8 @@ impl Life {
             effects: Effects::default(),
             journal,
             heard: Arc::default(),
-            tier: (room.seat.shared.tier.clone().expect("a class has a tier"), room.seat.beside()),
+            tier: (room.seat.shared.tier.clone().expect("a class has a tier"), room.seat.shard),
+            throttle: room.seat.shared.throttle.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.to_write).map_err(failed)?,
             segment_bytes,
             tables: TableMaker::start(log.clone(), false, Arc::clone(&inbox)).map_err(failed)?,
@@ -226,7 +229,6 @@ impl Life {
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.for_write(segment);
                 file.file.write_all_at(&bytes, offset)?;
-                self.tier.1.inbox().appends.wrote(bytes.len());
                 let write = FileChange::Write { path: file.path.clone(), offset, bytes };
                 self.keep(vec![write], Heard::Event(Event::ExtentDurable { lsn }));
             }
@@ -234,8 +236,8 @@ impl Life {
             Effect::ReadTable { id, table, offset, len } => self.read(id, ReadFrom::Table(table), offset, len),
             Effect::Table(job) => self.give_tables(job),
             Effect::Tier(job) => {
-                let (desk, beside) = &self.tier;
-                desk.give(TierOrder::new(beside.clone(), job, &self.files, Arc::clone(&self.inbox)));
+                let (desk, shard) = &self.tier;
+                desk.give(TierOrder::new((*shard, self.throttle.clone()), job, &self.files, Arc::clone(&self.inbox)));
             }
             Effect::Pause => self.tell(Event::Resumed),
             Effect::PrepareSegment { segment, recycled, header } => self.prepare(segment, recycled, header)?,
