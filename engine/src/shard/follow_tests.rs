@@ -389,6 +389,29 @@ fn an_object_that_is_in_no_list_goes_only_by_who_still_leads() {
 }
 
 #[test]
+fn trickle_of_appends_fills_no_log_while_the_bucket_is_unavailable() {
+    let mut pair = Pair::of(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..config() });
+    // Once leadership is balanced, one node leads only idle groups and so never attempts an upload.
+    pair.pass(100);
+    assert!(pair.0.iter().all(|rig| rig.shard.replicas().any(|replica| replica.serves)));
+    pair.0.iter_mut().for_each(|rig| rig.tier_is_away = true);
+    for n in 0..40 {
+        let tokens = pair.0.each_mut().map(|rig| rig.send(Op::Append(append_op("s", batch(&[b"hello"])))));
+        pair.pass(5);
+        let replies = [0, 1].map(|node| pair.0[node].replies.remove(&tokens[node]));
+        assert!(replies.iter().any(|reply| matches!(reply, Some(Reply::Appended(_)))), "{n}: {replies:?}");
+    }
+    for rig in &mut pair.0 {
+        assert!(rig.shard.space.current().is_some_and(|current| current.0 <= 5), "{}", rig.shard.doing());
+        rig.tier_is_away = false;
+    }
+    pair.pass(100);
+    let stored = |rig: &Rig| rig.disk.tier.chunks_of(target("s").group).expect("intact");
+    let chunks: Vec<_> = pair.0.iter().flat_map(stored).collect();
+    assert_eq!(chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.end_seq_num).max(), Some(40));
+}
+
+#[test]
 fn what_is_damaged_is_not_lost_while_one_who_may_have_it_is_silent() {
     let mut pair = Pair::of(&ShardConfig { has_tier: true, ..config() });
     pair.0[0].tier_is_away = true;

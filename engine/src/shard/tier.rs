@@ -76,8 +76,8 @@ pub(crate) struct Tier {
     works: BTreeMap<usize, Work>,
     /// Nothing is begun before this time, after a failure.
     retry_at_us: Option<u64>,
-    /// It has taken nothing the last time, and is tried again.
-    is_away: bool,
+    /// The segments left early since the backlog exceeded [`LEFT_EARLY_MAX`].
+    backlog_flushes: u32,
     /// What is stuck is tried again then.
     unstick_us: Option<u64>,
     /// Groups without new records are told then that the tier has all of them.
@@ -170,7 +170,7 @@ impl Tier {
             let_go_to: SegmentNo(0),
             works: BTreeMap::new(),
             retry_at_us: None,
-            is_away: false,
+            backlog_flushes: 0,
             unstick_us: None,
             rest_us: None,
             is_untidy: true,
@@ -310,14 +310,15 @@ impl Shard {
             let after = begun.filter(|(segment, _)| *segment == next.1).map(|(_, after)| after);
             self.store(next, after, None, effects);
         }
-        // Somebody else has to find out when there is nothing to store here.
-        self.tier.is_away &= !self.tier.works.is_empty();
     }
 
     /// Leaves the segment that is written once it has had records for long enough, though there be room in it: only then do they go to the
     /// tier, and what is lost with the last node is what was not there.
     fn leave_in_time(&mut self, now: Now, effects: &mut Effects) {
-        let current = self.space.current();
+        let (current, has_backlog) = (self.space.current(), self.has_tier_backlog());
+        if !has_backlog {
+            self.tier.backlog_flushes = 0;
+        }
         if self.tier.filling.0 != current {
             let (left, since_us) = std::mem::replace(&mut self.tier.filling, (current, None));
             // Of what waits at a start nobody knows how old it is.
@@ -335,6 +336,7 @@ impl Shard {
             // It may have no records, and gets its turn nevertheless: what was done to streams is in it.
             current.into_iter().for_each(|left| self.tables.expect_rows(left));
             self.tier.answers.left_segment(&self.state);
+            self.tier.backlog_flushes += u32::from(has_backlog);
             self.seal(now, effects);
         }
     }
@@ -357,12 +359,23 @@ impl Shard {
         let is_ready = self.space.has_ready() && self.writer.may_seal();
         let is_wanted = || self.tier.answers.wants_segment(&self.state);
         let since_us = self.tier.filling.1.filter(|_| is_ready)?;
-        // While the tier takes nothing, each segment that is left early takes room from what comes.
-        let waiting = self.space.current().map_or(0, |current| current.0.saturating_sub(self.tier.through.0));
-        if self.tier.is_away && waiting > LEFT_EARLY_MAX {
+        if !self.has_tier_backlog() {
+            return Some(if is_wanted() { since_us } else { since_us + self.config.tier_flush_us });
+        }
+        // Each flush uses up a segment, however empty, and none is freed while any group's leader cannot upload.
+        let left = self.tables.left();
+        let mut leads = self.state.groups.iter().filter_map(|group| group.lead.as_ref());
+        if leads.any(|lead| lead.stored_to.max(self.tier.through) < left) {
             return None;
         }
-        Some(if is_wanted() { since_us } else { since_us + self.config.tier_flush_us })
+        // The backlog belongs to other leaders, whose own backlog may be waiting for this segment. Back off instead of
+        // stopping, so that two nodes never wait for each other forever.
+        let factor = BACKLOG_BACKOFF.checked_pow(self.tier.backlog_flushes + 1)?;
+        since_us.checked_add(self.config.tier_flush_us.checked_mul(factor)?)
+    }
+
+    fn has_tier_backlog(&self) -> bool {
+        self.space.current().is_some_and(|current| current.0.saturating_sub(self.tier.through.0) > LEFT_EARLY_MAX)
     }
 
     /// When [`Shard::mind_tier`] has something to do.
@@ -479,7 +492,6 @@ impl Shard {
             Ok(_) if self.is_draining => {}
             Ok(all) => {
                 self.tier.answers.heard();
-                self.tier.is_away = false;
                 for stored in &all {
                     self.stats.tier_lost_rows_total += u64::from(stored.lacks_damaged);
                     self.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
@@ -494,7 +506,6 @@ impl Shard {
                     lead.stored_part = Some((storing.segment, after));
                 }
                 self.tier.is_untidy = true;
-                self.tier.is_away = true;
                 self.tier.retry_at_us = Some(now.mono_us + RETRY_US);
             }
         }
@@ -641,7 +652,9 @@ const WORKS_MAX: usize = 4;
 const NAMES: u32 = 16;
 /// How often is looked whether a damaged part of the log has come back.
 const UNSTICK_US: u64 = 10_000_000;
-/// When more segments wait for a tier that takes nothing, with the one that is written, that is left only when it is full.
+/// More segments than this waiting for the tier, including the current one, are a backlog.
 const LEFT_EARLY_MAX: u64 = 3;
+/// The factor by which the flush interval grows with each flush during a backlog.
+const BACKLOG_BACKOFF: u64 = 16;
 /// Pause after something could not be stored.
 const RETRY_US: u64 = 1_000_000;
