@@ -1,17 +1,25 @@
 //! Where a server listens, as people write it: `127.0.0.1:8080`, `localhost:8080`, `:8080`, `8080`.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::ops::Deref;
 use std::str::FromStr;
+use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use serde::Deserialize;
 
-/// An address and a port. A name is resolved once, when it is read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+use crate::log;
+
+/// An address and a port.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Written")]
-pub(crate) struct ListenAddress(pub(crate) SocketAddr);
+pub(crate) struct ListenAddress {
+    address: SocketAddr,
+    /// The host name, until [`ListenAddress::resolve`] has replaced the placeholder IP address in `address`.
+    name: Option<String>,
+}
 
 /// In a file, a port may be a bare number.
 #[derive(Deserialize)]
@@ -36,21 +44,64 @@ impl ListenAddress {
     /// Only this machine reaches it.
     #[must_use]
     pub(crate) const fn of_this_machine(port: u16) -> Self {
-        Self(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port))
+        Self { address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port), name: None }
     }
+
+    /// Resolves the host name, if there is one.
+    ///
+    /// An orchestrator often publishes a DNS record only after the process has started. With `wait`, the look-up is
+    /// therefore repeated until it yields an address of this machine, for at most [`RESOLVE_WAIT_MAX`].
+    ///
+    /// # Errors
+    ///
+    /// The name does not resolve. The message begins with `setting`.
+    pub(crate) fn resolve(&mut self, setting: &str, wait: bool) -> Result<(), String> {
+        let Some(name) = &self.name else { return Ok(()) };
+        let (started, mut warned) = (Instant::now(), None::<Instant>);
+        let address = loop {
+            let error = match look_up(name, self.address.port(), wait) {
+                Ok(address) => break address,
+                Err(error) => format!("{setting} is `{self}`: {name} cannot be resolved: {error}"),
+            };
+            if !wait || started.elapsed() >= RESOLVE_WAIT_MAX {
+                return Err(error);
+            }
+            if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                log::warn_on_stderr(&format!("{error}; retrying for up to {RESOLVE_WAIT_MAX:?}"));
+                warned = Some(Instant::now());
+            }
+            std::thread::sleep(RESOLVE_PAUSE);
+        };
+        *self = Self { address, name: None };
+        Ok(())
+    }
+}
+
+/// Returns one address of `name`. With `must_be_local`, addresses of other machines are ignored.
+fn look_up(name: &str, port: u16, must_be_local: bool) -> std::io::Result<SocketAddr> {
+    let is_local = |address: &SocketAddr| {
+        !TcpListener::bind((address.ip(), 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    };
+    let addresses = (name, port).to_socket_addrs()?.filter(|address| !must_be_local || is_local(address));
+    // Most clients on this machine ask for 127.0.0.1, and one name gets one address.
+    let preferred = addresses.min_by_key(SocketAddr::is_ipv6);
+    preferred.ok_or_else(|| std::io::Error::other("it has no address on this machine"))
 }
 
 impl Deref for ListenAddress {
     type Target = SocketAddr;
 
     fn deref(&self) -> &SocketAddr {
-        &self.0
+        &self.address
     }
 }
 
 impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        match &self.name {
+            Some(name) => write!(f, "{name}:{}", self.address.port()),
+            None => self.address.fmt(f),
+        }
     }
 }
 
@@ -60,7 +111,7 @@ impl FromStr for ListenAddress {
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
         if let Ok(address) = text.parse() {
-            return Ok(Self(address));
+            return Ok(Self { address, name: None });
         }
         if let Ok(port) = text.parse() {
             return Ok(Self::of_this_machine(port));
@@ -68,24 +119,18 @@ impl FromStr for ListenAddress {
         let wrong = "it must be ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
         let (name, port) = text.rsplit_once(':').ok_or(wrong)?;
         let port = port.parse().map_err(|_| wrong)?;
-        if name.is_empty() {
-            return Ok(Self(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)));
-        }
         // What is left of an address of version 6 without its brackets.
         if name.contains(':') {
             return Err(format!("{wrong}; an IPv6 address stands in brackets, like [::1]:8080"));
         }
-        let addresses = (name, port).to_socket_addrs().map_err(|e| format!("{name} cannot be resolved: {e}"))?;
-        // Most clients on this machine ask for 127.0.0.1, and one name gets one address.
-        let addresses: Vec<SocketAddr> = addresses.collect();
-        let found = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first());
-        found.copied().map(Self).ok_or_else(|| format!("{name} has no address"))
+        let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
+        Ok(Self { address, name: (!name.is_empty()).then(|| name.to_owned()) })
     }
 }
 
 /// Where other nodes come in; nowhere on a server that is alone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub(crate) struct PeerListen(Option<ListenAddress>);
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub(crate) struct PeerListen(pub(crate) Option<ListenAddress>);
 
 impl PeerListen {
     #[must_use]
@@ -95,7 +140,7 @@ impl PeerListen {
 
     #[must_use]
     pub(crate) fn get(&self) -> Option<SocketAddr> {
-        self.0.map(|address| address.0)
+        self.0.as_deref().copied()
     }
 }
 
@@ -111,10 +156,7 @@ impl FromStr for PeerListen {
 ///
 /// # Errors
 /// When the address is in use, even by a process that would share it, or not ours.
-pub(crate) fn bind(
-    address: SocketAddr,
-    fronts_count: u16,
-) -> std::io::Result<(SocketAddr, Vec<std::net::TcpListener>)> {
+pub(crate) fn bind(address: SocketAddr, fronts_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
     // Without REUSEPORT first: two servers must not share a port by accident. It also finds the port when 0 is asked for.
     let probe = socket(address, false)?;
     let address = probe.local_addr()?;
@@ -123,7 +165,7 @@ pub(crate) fn bind(
     Ok((address, listeners))
 }
 
-fn socket(address: SocketAddr, shared: bool) -> std::io::Result<std::net::TcpListener> {
+fn socket(address: SocketAddr, shared: bool) -> std::io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
@@ -136,6 +178,9 @@ fn socket(address: SocketAddr, shared: bool) -> std::io::Result<std::net::TcpLis
 
 /// Connections that the kernel keeps for us until we accept them.
 const BACKLOG: i32 = 4096;
+const RESOLVE_WAIT_MAX: Duration = Duration::from_secs(300);
+const RESOLVE_PAUSE: Duration = Duration::from_millis(500);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -157,11 +202,9 @@ mod tests {
             (":8080", "0.0.0.0:8080"),
             (" localhost:9000 ", "127.0.0.1:9000"),
         ] {
-            assert_eq!(
-                text.parse::<ListenAddress>().map(|address| address.to_string()),
-                Ok(expected.to_owned()),
-                "{text}"
-            );
+            let mut address: ListenAddress = text.parse().expect(text);
+            address.resolve("listen", false).expect(text);
+            assert_eq!(address.to_string(), expected, "{text}");
         }
         for (text, hint) in [
             ("", "PORT"),

@@ -13,6 +13,7 @@ pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod inbox;
+pub(crate) mod keepalive;
 pub(crate) mod link;
 pub(crate) mod lives;
 pub(crate) mod membership;

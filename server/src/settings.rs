@@ -425,6 +425,9 @@ impl ServeArgs {
         }
         settings.root_token.read(&settings.root_token_file)?;
         let Extra { config, print_config, check_config, accept_data_loss } = self.extra;
+        let will_serve = !print_config && !check_config;
+        settings.listen.resolve("listen", will_serve)?;
+        settings.peer_listen.0.iter_mut().try_for_each(|address| address.resolve("peer-listen", will_serve))?;
         for shown in &mut shown {
             shown.in_force = in_force(&settings, shown.name);
         }

@@ -25,6 +25,7 @@ use crate::peers::channel::{self, Caller, Channel};
 use crate::peers::clocks::Time;
 use crate::peers::handshake::{About, Hello, Lane, Led, Protocols, Welcome, hear, say};
 use crate::peers::inbox::Inbox;
+use crate::peers::keepalive::Keepalive;
 use crate::peers::membership::{Mark, Member, NodeId};
 use crate::peers::outbox::Outbox;
 use crate::router::Router;
@@ -179,7 +180,7 @@ impl PeerDoor {
                     say(&mut stream, &Welcome::Linked { protocol, time, class_shards }).await?;
                     self.strangers.left(name);
                     return match lane {
-                        Lane::Mail => self.hear_mail(from.into(), stream).await,
+                        Lane::Mail => self.serve_mail((from.into(), protocol), stream).await,
                         Lane::Asks => self.answer_asks((from.into(), protocol), stream).await,
                     };
                 } else {
@@ -235,7 +236,7 @@ impl PeerDoor {
         (self.peers.leaders.groups().count() as u64).saturating_sub(voting)
     }
 
-    fn about(&self) -> About {
+    pub(super) fn about(&self) -> About {
         let leader = |group| Some((group, NodeId(self.peers.leaders.of(group)?.0)));
         let groups_count = self.peers.leaders.groups().count() - 1;
         let groups_count = u32::try_from(groups_count).expect("groups are numbered with 32 bits");
@@ -263,6 +264,18 @@ impl PeerDoor {
         if is_lost { Err(io::Error::other("another node has taken its place")) } else { Ok(()) }
     }
 
+    /// Serves a replication connection, on which this end sends only keepalives.
+    async fn serve_mail(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
+        let (read, write) = tokio::io::split(stream);
+        let (keepalive, outbox) = (Keepalive::default(), self.peers.outbox(from));
+        outbox.connected(true);
+        tokio::select! {
+            received = self.hear_mail(from, keepalive.watch(read)) => received,
+            written = outbox.write_to(write, None) => written,
+            error = keepalive.run(protocol, &outbox) => Err(error),
+        }
+    }
+
     /// Gives shards what another node says, as fast as they take it.
     async fn hear_mail(&self, from: ReplicaId, stream: impl AsyncRead + Unpin) -> io::Result<()> {
         let mut inbox = Inbox::new(stream);
@@ -285,8 +298,9 @@ impl PeerDoor {
         let (read, write) = tokio::io::split(stream);
         let (answers, open) = (Rc::new(self.peers.outbox(from)), Rc::new(Open::default()));
         answers.connected(true);
+        let keepalive = Keepalive::default();
         let asking = async {
-            let mut inbox = Inbox::new(read);
+            let mut inbox = Inbox::new(keepalive.watch(read));
             while let Some(bytes) = inbox.next().await? {
                 self.still_counts(from)?;
                 match Line::unpack(&bytes) {
@@ -307,6 +321,7 @@ impl PeerDoor {
         let ended = tokio::select! {
             written = answers.write_to(write, None) => written,
             asked = asking => asked,
+            error = keepalive.run(protocol, &answers) => Err(error),
         };
         answers.connected(false);
         open.follows.take().into_values().for_each(|follow| follow.abort());

@@ -4,7 +4,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
-use std::time::Duration;
 
 use tokio::runtime::Builder;
 
@@ -119,18 +118,15 @@ pub(super) async fn is_up(member: &Member) -> Result<bool, String> {
 /// When it answers where the others look for it. The text is for the operator.
 pub(super) fn be_the_only(me: &Member, data: &Path) -> Result<(), String> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
-    let found = runtime.block_on(async { tokio::time::timeout(LOOK_TIME_MAX, is_up(me)).await });
-    // It may still be looking for the name.
-    runtime.shutdown_background();
-    match found {
-        Ok(Ok(true)) => Err(format!(
+    match runtime.block_on(is_up(me)) {
+        Ok(true) => Err(format!(
             "node {} runs already, at {}. {} is its directory, or a copy of that: only one process may ever use either. Stop the other one first",
             me.id,
             me.address,
             data.display()
         )),
-        Ok(Err(why)) => Err(why),
-        Ok(Ok(false)) | Err(_) => Ok(()),
+        Err(why) => Err(why),
+        Ok(false) => Ok(()),
     }
 }
 
@@ -176,6 +172,3 @@ pub(super) async fn join(seat: &Seat, about: &About, membership: &Membership) ->
         Err(error) => Err(format!("{address} was not heard of again: {error}. Say the same once more")),
     }
 }
-
-/// This machine answers at once, and whoever has no such address is not kept waiting.
-const LOOK_TIME_MAX: Duration = Duration::from_secs(1);

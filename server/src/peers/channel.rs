@@ -9,7 +9,7 @@ use engine::wire::Parcel;
 use rustix::net::sockopt;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -164,10 +164,18 @@ async fn in_time<T>(what: impl Future<Output = io::Result<T>>) -> io::Result<T> 
     tokio::time::timeout(HANDSHAKE_TIME_MAX, what).await?
 }
 
+/// Connects to the first address of `address` that accepts. Each attempt has its own timeout, and the DNS look-up is
+/// limited only by the resolver's timeouts.
 async fn connect(address: &str) -> io::Result<TcpStream> {
-    let stream = tokio::time::timeout(OPEN_TIME_MAX, TcpStream::connect(address)).await??;
-    tune(&stream)?;
-    Ok(stream)
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    for resolved in lookup_host(address).await? {
+        let connected = tokio::time::timeout(OPEN_TIME_MAX, TcpStream::connect(resolved)).await;
+        match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(stream) => return tune(&stream).map(|()| stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Small messages go at once, and who does not answer for a moment is taken for gone.

@@ -33,15 +33,20 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     /// # Errors
     /// When the connection breaks, and when what comes is no message.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        match frame::read_any(&mut self.from, LINE_BYTES_MAX).await? {
-            Some((Form::Plain, bytes)) => Ok(Some(bytes)),
-            Some((Form::Compressed, bytes)) => self.unpack(bytes).await.map(Some),
-            Some((Form::Terse, bytes)) => match self.terse.restore(&bytes) {
-                Ok(restored) => Ok(Some(restored.into())),
-                Err(_) => Err(io::Error::other("a terse message makes no sense")),
-            },
-            None => Ok(None),
+        while let Some((form, bytes)) = frame::read_any(&mut self.from, LINE_BYTES_MAX).await? {
+            let message = match form {
+                Form::Plain => bytes,
+                Form::Compressed => self.unpack(bytes).await?,
+                Form::Terse => {
+                    self.terse.restore(&bytes).map_err(|_| io::Error::other("a terse message makes no sense"))?.into()
+                }
+            };
+            // An empty message is a keepalive.
+            if !message.is_empty() {
+                return Ok(Some(message));
+            }
         }
+        Ok(None)
     }
 
     async fn unpack(&mut self, bytes: Bytes) -> io::Result<Bytes> {

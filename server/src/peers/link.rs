@@ -17,6 +17,7 @@ use super::channel::{self, Channel};
 use super::handshake::{Hello, Lane, Protocols, Welcome, hear, say};
 use super::identity::random;
 use super::inbox::Inbox;
+use super::keepalive::Keepalive;
 use super::membership::NodeId;
 use super::outbox::Outbox;
 use crate::{clock, version};
@@ -113,7 +114,7 @@ impl Links {
                     line.connected(true);
                     line.class_shards.set(Some(class_shards));
                     let terse = (lane == Lane::Mail && protocol >= Protocols::TERSE).then(Terse::default);
-                    let ended = carry(stream, line, terse, &heard).await;
+                    let ended = carry(stream, protocol, line, terse, &heard).await;
                     line.connected(false);
                     lost();
                     ended
@@ -175,10 +176,17 @@ impl Links {
 }
 
 /// Writes what is posted and hears the answers, until the connection breaks.
-async fn carry(stream: Channel, line: &Outbox, terse: Option<Terse>, heard: impl Fn(Line)) -> io::Result<()> {
+async fn carry(
+    stream: Channel,
+    protocol: u16,
+    line: &Outbox,
+    terse: Option<Terse>,
+    heard: impl Fn(Line),
+) -> io::Result<()> {
     let (read, write) = tokio::io::split(stream);
+    let keepalive = Keepalive::default();
     let hearing = async {
-        let mut inbox = Inbox::new(read);
+        let mut inbox = Inbox::new(keepalive.watch(read));
         while let Some(bytes) = inbox.next().await? {
             heard(Line::unpack(&bytes).map_err(|_| io::Error::other("it says what this version does not know"))?);
         }
@@ -187,6 +195,7 @@ async fn carry(stream: Channel, line: &Outbox, terse: Option<Terse>, heard: impl
     tokio::select! {
         written = line.write_to(write, terse) => written,
         heard = hearing => heard,
+        error = keepalive.run(protocol, line) => Err(error),
     }
 }
 

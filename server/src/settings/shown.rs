@@ -101,7 +101,7 @@ impl ToStringShown for RootToken {
 
 impl ToStringShown for PeerListen {
     fn to_string_shown(&self) -> String {
-        self.get().map_or_else(|| UNSET.to_owned(), |address| format!("{:?}", address.to_string()))
+        self.0.as_ref().map_or_else(|| UNSET.to_owned(), |address| format!("{:?}", address.to_string()))
     }
 }
 

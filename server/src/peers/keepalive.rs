@@ -1,0 +1,113 @@
+//! Detection of dead peer connections.
+//!
+//! TCP keepalives end at a proxy, which can hold a connection open after its other side has died. Both ends of a peer
+//! connection therefore send an empty frame every second, and close the connection when they have waited several
+//! seconds without receiving a byte. The node that opened the connection then opens a new one.
+//!
+//! The timeout counts timer ticks during which a read is pending. A slow large message, backpressure from the shards
+//! and a pause of this process therefore do not close a healthy connection. See ADR 0038.
+
+use std::cell::Cell;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use engine::wire::Parcel;
+use tokio::io::{AsyncRead, ReadBuf};
+
+use super::handshake::Protocols;
+use super::outbox::Outbox;
+
+/// The keepalive state of one end of a connection.
+#[derive(Default)]
+pub(crate) struct Keepalive {
+    /// The ticks since the pending read began, or `None` if no read is pending.
+    silent_ticks: Cell<Option<u32>>,
+}
+
+impl Keepalive {
+    /// Wraps the receiving half of the connection.
+    pub(crate) const fn watch<R>(&self, reader: R) -> WatchedReader<'_, R> {
+        WatchedReader { reader, keepalive: self }
+    }
+
+    /// Sends keepalives through `outbox` until the connection is dead, and returns the reason.
+    ///
+    /// Never returns if the negotiated `protocol` has no keepalives.
+    pub(crate) async fn run(&self, protocol: u16, outbox: &Outbox) -> io::Error {
+        if protocol < Protocols::KEEPALIVE {
+            return std::future::pending().await;
+        }
+        while self.silent_ticks.get().is_none_or(|ticks| ticks < SILENT_TICKS_MAX) {
+            tokio::time::sleep(TICK).await;
+            outbox.post(Parcel::default());
+            self.silent_ticks.set(self.silent_ticks.get().map(|ticks| ticks + 1));
+        }
+        io::Error::new(io::ErrorKind::TimedOut, format!("no data received for {:?}", TICK * SILENT_TICKS_MAX))
+    }
+}
+
+/// A reader that reports its activity to a [`Keepalive`].
+pub(crate) struct WatchedReader<'a, R> {
+    reader: R,
+    keepalive: &'a Keepalive,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for WatchedReader<'_, R> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let poll = Pin::new(&mut self.reader).poll_read(cx, buffer);
+        let ticks = &self.keepalive.silent_ticks;
+        ticks.set(poll.is_pending().then(|| ticks.get().unwrap_or(0)));
+        poll
+    }
+}
+
+const TICK: Duration = Duration::from_secs(1);
+const SILENT_TICKS_MAX: u32 = 6;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{DuplexStream, duplex, split};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::peers::compression::PeerCompression;
+    use crate::peers::inbox::Inbox;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    async fn idle_end(stream: DuplexStream, protocol: u16) -> io::Error {
+        let (keepalive, outbox) = (Keepalive::default(), Outbox::new(PeerCompression::Never, Arc::default()));
+        outbox.connected(true);
+        let (read, write) = split(stream);
+        let mut inbox = Inbox::new(keepalive.watch(read));
+        tokio::select! {
+            error = keepalive.run(protocol, &outbox) => error,
+            written = outbox.write_to(write, None) => panic!("the writer ended: {written:?}"),
+            message = inbox.next() => panic!("a keepalive was delivered: {message:?}"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_connection_stays_open() {
+        let (near, far) = duplex(4096);
+        let both = async {
+            tokio::select! {
+                error = idle_end(near, Protocols::KEEPALIVE) => error,
+                error = idle_end(far, Protocols::KEEPALIVE) => error,
+            }
+        };
+        assert!(timeout(MINUTE, both).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_connection_is_closed_only_if_the_peer_supports_keepalives() {
+        for (protocol, is_closed) in [(Protocols::KEEPALIVE, true), (Protocols::KEEPALIVE - 1, false)] {
+            let (near, _far) = duplex(4096);
+            assert_eq!(timeout(MINUTE, idle_end(near, protocol)).await.is_ok(), is_closed);
+        }
+    }
+}
