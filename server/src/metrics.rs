@@ -11,6 +11,7 @@ use std::time::Duration;
 use engine::event::Appended;
 use engine::shard::{GroupLed, Latencies, ReplicationShown, ShardStats, StepKind, Waits};
 use tiering::bucket::REQUESTS;
+use tiering::failures::Operation;
 
 use crate::limited::{KINDS, Limited, SCOPES};
 use crate::purpose::Purpose;
@@ -192,6 +193,11 @@ pub(crate) fn render(
     let name = "millrace_tier_reads_total";
     page.head(name, "counter", "Requests to buckets that read objects.");
     page.line(name, "", REQUESTS.reads.load(Ordering::Relaxed));
+    let name = "millrace_tier_failures_total";
+    page.head(name, "counter", "Bucket requests that failed after retries or could not be sent, by operation.");
+    for operation in Operation::ALL {
+        page.line(name, &format!("{{operation=\"{}\"}}", operation.label()), operation.failures_total());
+    }
     let name = "millrace_tier_disk_cache_hits_total";
     page.head(name, "counter", "Reads of the tier that took the disk instead of a request.");
     page.line(name, "", REQUESTS.spared.load(Ordering::Relaxed));

@@ -103,7 +103,8 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         return refuse(EXIT_SETTINGS, &why);
     }
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
-    let tier = match Tier::open(settings) {
+    let trouble = Arc::new(Trouble::default());
+    let tier = match Tier::open(settings, &trouble) {
         Ok(tier) => tier,
         Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
     };
@@ -114,18 +115,16 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         return refuse(EXIT_SYSTEM, &why);
     }
     // Nobody is served before there is a cluster to serve.
-    let place = tier.as_ref().map_or(Some(""), Tier::place);
-    let part = match Part::take(settings, &mut config, place) {
+    let part = match Part::take(settings, &mut config, trouble.place().as_deref()) {
         Ok(part) => part,
         Err(why) => return refuse(EXIT_SYSTEM, &why),
     };
-    let trouble = Arc::new(Trouble::at(place));
     if let Some(tier) = tier {
         let claim = match part.claim(&config) {
             Ok(claim) => claim,
             Err(why) => return refuse(EXIT_SYSTEM, &why),
         };
-        match tier.desk(settings, claim, part.cluster.is_none(), Arc::clone(&trouble)) {
+        match tier.desk(settings, claim, part.cluster.is_none()) {
             Ok((desk, journals)) => (config.tier, config.journals) = (Some(desk), Some(journals)),
             Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
         }

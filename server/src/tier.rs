@@ -1,6 +1,7 @@
 //! The tier's part of the process: takes what shards ask of it, on threads of its own, and has the bucket do it.
 
 mod behind;
+mod check;
 mod claim;
 pub(crate) mod contents;
 mod journal;
@@ -20,7 +21,9 @@ use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
 use tiering::bucket::{Bucket, BufWriter, Unfit};
 use tiering::disk_cache::DiskCache;
+use tiering::failures::Operation;
 use tiering::journal::{FETCH_BYTES_MAX, Place};
+use tiering::progress::{self, Progress};
 use tiering::shelf::Shelf;
 use tiering::zones::{LATE_MIB_MAX, Zones};
 use tiering::{Change, Chunk, ChunkId, Failure, Packing, Sink as _, Wanted, name};
@@ -30,11 +33,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
-use crate::peers::identity::random;
 use crate::settings::Settings;
 use crate::tier::behind::{Sender, aside};
+use crate::tier::check::BucketCheck;
 pub(crate) use crate::tier::claim::Claim;
-use crate::tier::contents::{PARTS, class_shards_count, for_each};
+use crate::tier::contents::{PARTS, for_each};
 use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
@@ -68,25 +71,25 @@ impl Drop for Threads {
 
 /// A bucket that was looked at, and the threads that speak to it.
 pub(crate) struct Tier {
-    url: String,
-    bucket: Bucket,
-    express: Vec<Bucket>,
+    tier: Arc<BucketCheck>,
+    express: Vec<Arc<BucketCheck>>,
     threads: Threads,
     sender: Sender,
-    /// It has answered.
-    is_there: bool,
-    /// Its name, if it has said it.
-    place: Option<String>,
+    trouble: Arc<Trouble>,
 }
 
 impl Tier {
-    /// Opens the bucket of the settings, if they name one. One that cannot be reached now may be there later; one that would lose records is
-    /// refused.
+    /// Opens the configured buckets, if any, and starts their checks.
+    ///
+    /// Waits for the first probes only while a bucket responds. The checks continue in the background, and record the
+    /// tier's identity in `trouble`.
     ///
     /// # Errors
-    /// Why it is of no use.
-    pub(crate) fn open(settings: &Settings) -> Result<Option<Self>, String> {
+    ///
+    /// A setting is invalid, or a bucket is unsafe to use.
+    pub(crate) fn open(settings: &Settings, trouble: &Arc<Trouble>) -> Result<Option<Self>, String> {
         if settings.tier.is_empty() {
+            trouble.set_place(String::new());
             return Ok(None);
         }
         // The only one that this program has; another part of it may have said so before.
@@ -100,36 +103,48 @@ impl Tier {
                 settings.tier_express
             ));
         }
-        let (threads, sender) = (Threads::start("tier", || ())?, Sender::open(&settings.tier).map_err(refused)?);
-        let runtime = threads.runtime();
-        let random = format!("{:016x}", u64::from_le_bytes(random().map_err(|error| error.to_string())?));
-        let probe = format!("probe/{random}");
-        let is_there = |bucket: &Bucket| match runtime.block_on(bucket.probe(&probe)) {
-            Ok(()) => Ok(true),
-            Err(Unfit::Lies(why)) => Err(why),
-            Err(Unfit::Unreachable(why)) => {
-                tracing::warn!("the tier does not answer: {why}. The server begins without it, and tries again");
-                Ok(false)
+        let tier = BucketCheck::new(bucket, trouble);
+        let express: Vec<_> = express.into_iter().map(|zone| BucketCheck::new(zone, trouble)).collect();
+        let (threads, sender) = (Threads::start("tier", || ())?, Sender::open(&tier.gated()).map_err(refused)?);
+        let zones = express.iter().map(|zone| (zone, "tier-express", None));
+        let checks: Vec<_> = zones.chain([(&tier, "tier", Some(settings.class_shards))]).collect();
+        let (runtime, probes) = (threads.runtime(), Progress::default());
+        for (check, _, class_shards) in &checks {
+            drop(runtime.spawn(probes.observe(Arc::clone(check).probe(*class_shards))));
+        }
+        runtime.block_on(probes.timeout(START_STALL_LIMIT, async {
+            for (check, ..) in &checks {
+                check.first_probe().await;
             }
-        };
-        for zone in &express {
-            is_there(zone).map_err(|why| format!("tier-express is `{}`: {why}", settings.tier_express))?;
+        }));
+        for (check, setting, _) in checks {
+            let bucket = check.bucket.monitor().url();
+            let error = match check.probe_result() {
+                Some(Ok(())) => continue,
+                Some(Err(Unfit::Lies(why))) => return Err(format!("{setting} is `{bucket}`: {why}")),
+                Some(Err(Unfit::Unreachable(why))) => why,
+                None => format!("no response for {START_STALL_LIMIT:?}"),
+            };
+            tracing::warn!(%bucket, %error, "the tier does not answer; starting without this bucket and retrying");
         }
-        let is_there = is_there(&bucket).map_err(refused)?;
-        let used_count = if is_there { runtime.block_on(class_shards_count(&bucket)).unwrap_or(0) } else { 0 };
-        if used_count > settings.class_shards {
-            return Err(format!(
-                "class-shards is {}, and streams of this tier are in {used_count} shards of a class: say --class-shards {used_count}, or more",
-                settings.class_shards
-            ));
-        }
-        let place = if is_there { runtime.block_on(bucket.place(&random)).ok() } else { None };
-        Ok(Some(Self { url: settings.tier.clone(), bucket, express, threads, sender, is_there, place }))
+        Ok(Some(Self { tier, express, threads, sender, trouble: Arc::clone(trouble) }))
     }
 
-    /// The name of the place, which all nodes of a cluster have to share. `None` when it does not answer.
-    pub(crate) fn place(&self) -> Option<&str> {
-        self.place.as_deref()
+    /// Refuses the start if the tier is reachable and is the wrong one. Every later write repeats the check.
+    async fn check_owner(&self, claim: &Claim, is_alone: bool) -> Result<(), String> {
+        let bucket = &self.tier.bucket;
+        // A cluster claims an unowned bucket later, after its nodes have compared their buckets.
+        let must_compare = !is_alone && !claim.is_used() && !matches!(bucket.owner().await, Ok(Some(_)));
+        if must_compare {
+            return Ok(());
+        }
+        match claim.check(bucket).await {
+            Err(Failure::Lost(why)) if is_alone || claim.was_ours(bucket).await.unwrap_or(false) => return Err(why),
+            Err(Failure::Lost(why)) => tracing::warn!("the tier takes nothing yet: {why}"),
+            Err(Failure::NotNow(why)) if claim.is_elsewhere(bucket).await.unwrap_or(false) => return Err(why),
+            Ok(()) | Err(Failure::NotNow(_)) => {}
+        }
+        Ok(())
     }
 
     /// Takes what shards ask of it, and keeps the journals of storage classes.
@@ -141,21 +156,17 @@ impl Tier {
         settings: &Settings,
         claim: Claim,
         is_alone: bool,
-        trouble: Arc<Trouble>,
     ) -> Result<(TierDesk, JournalDesk), String> {
-        let Self { url, bucket, express, threads, sender, is_there, place: _ } = self;
-        let runtime = threads.runtime();
-        // One that is away was waited for already. Whoever stores first looks whose it is.
-        match if is_there { runtime.block_on(claim.check(&bucket)) } else { Ok(()) } {
-            Err(Failure::Lost(why)) if is_alone || runtime.block_on(claim.was_ours(&bucket)).unwrap_or(false) => {
-                return Err(format!("tier is `{url}`: {why}"));
-            }
-            Err(Failure::Lost(why)) => tracing::warn!("the tier takes nothing yet: {why}"),
-            Err(Failure::NotNow(why)) if runtime.block_on(claim.is_elsewhere(&bucket)).unwrap_or(false) => {
-                return Err(format!("tier is `{url}`: {why}"));
-            }
-            Ok(()) | Err(Failure::NotNow(_)) => {}
+        if self.tier.probe_result() == Some(Ok(())) {
+            let checked = progress::timeout(START_STALL_LIMIT, self.check_owner(&claim, is_alone));
+            let checked = self.threads.runtime().block_on(checked).unwrap_or(Ok(()));
+            checked.map_err(|why| format!("tier is `{}`: {why}", settings.tier))?;
         }
+        let Self { tier, express: zones, threads, sender, trouble } = self;
+        if is_alone {
+            trouble.confirm_place();
+        }
+        let (bucket, express) = (tier.gated(), zones.iter().map(|zone| zone.gated()).collect::<Vec<_>>());
         let room = Arc::new(Room {
             journals: journal::places(&bucket, &express, settings.class_shards),
             standard: Zones::new(vec![bucket.clone()]),
@@ -172,6 +183,11 @@ impl Tier {
             cutting: Cutting::default(),
             writers: Writers::default(),
         });
+        drop(threads.runtime().spawn(tier.admit_tier()));
+        for zone in zones {
+            let room = Arc::clone(&room);
+            drop(threads.runtime().spawn(async move { zone.admit_express(&room.claim, room.shelf.bucket()).await }));
+        }
         let threads = Arc::new(threads);
         let journals = JournalDesk::new(room.journals.keys().copied().collect(), {
             let (room, threads) = (Arc::clone(&room), Arc::clone(&threads));
@@ -264,8 +280,8 @@ impl Room {
             self.shelf.read(wanted, Proved::of).await
         };
         // Who waits for what another one reads begins to read it when that one has given up.
-        let late = |_| Err(Failure::NotNow("the tier does not answer in time".to_owned()));
-        let mut read = tokio::time::timeout(READ_TIME_MAX, reading).await.unwrap_or_else(late);
+        let late = || Err(Failure::NotNow("the tier does not answer in time".to_owned()));
+        let mut read = self.shelf.progress().timeout(READ_STALL_LIMIT, reading).await.unwrap_or_else(late);
         // What is not in a place that is not the tier may well be in the tier.
         if let Err(Failure::Lost(why)) = &read
             && self.claim.is_elsewhere(self.shelf.bucket()).await.unwrap_or(true)
@@ -319,12 +335,16 @@ impl Room {
             None if is_first => bucket.write_catalog(group, index, term),
             None => return Err(Failure::NotNow("the beginning of a catalog is lost".to_owned())),
         };
-        writer.put(bytes).await.map_err(|error| Failure::NotNow(error.to_string()))?;
+        let put = writer.put(bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
+        put.map_err(|error| Failure::NotNow(error.to_string()))?;
         if !is_last {
             self.writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, (term, writer));
             return Ok(());
         }
-        writer.shutdown().await.map_err(|error| Failure::NotNow(error.to_string()))
+        bucket
+            .monitor()
+            .record(Operation::Put, writer.shutdown().await)
+            .map_err(|error| Failure::NotNow(error.to_string()))
     }
 
     /// Keeps only the newest catalogs of a group, and of its notes those that the newest does not have. Others stay for a while as well: the basins that
@@ -383,8 +403,7 @@ impl Room {
             async move {
                 let mut failures_left = FAILURES_MAX;
                 for chunk in chunks {
-                    if let Err(failure) = bucket.delete(&name(group, chunk)).await {
-                        tracing::info!("an object of the tier is not deleted yet: {failure}");
+                    if bucket.delete(&name(group, chunk)).await.is_err() {
                         failures_left -= 1;
                     }
                     if failures_left == 0 {
@@ -446,8 +465,10 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
 const THREADS: usize = 2;
 /// What reads of the tier take at a time, over all shards: their frames, and a page. More of them wait.
 const READS_MIB_MAX: usize = 128;
-/// One that takes longer is given up. Each request of it has 10 s.
-const READ_TIME_MAX: Duration = Duration::from_secs(12);
+/// All waiting reads fail when no download has made progress for this long. A single download has 10 s.
+const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
+/// Start-up continues without a bucket that has not responded for this long.
+const START_STALL_LIMIT: Duration = Duration::from_secs(5);
 /// Chunks on their way there at a time, over all shards.
 const STORES_MAX: usize = 32;
 /// To write a large catalog takes some minutes.

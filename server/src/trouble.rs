@@ -1,8 +1,11 @@
 //! Whether the tier takes and gives what it should: `/health` and `millrace cluster status` say so as long as it does not. Anybody may ask there, so
 //! why is in the server's log alone.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
 
 /// What is done with a tier.
 #[derive(Debug, Clone, Copy)]
@@ -19,7 +22,9 @@ pub(crate) struct Trouble {
     /// When each way failed last, if nothing has come through since.
     failed: Mutex<[Option<Instant>; 2]>,
     /// The name of the place, if it is known; empty when there is no tier.
-    place: Option<String>,
+    place: OnceLock<String>,
+    is_place_confirmed: watch::Sender<bool>,
+    has_rejected_bucket: AtomicBool,
     /// Other nodes of the cluster have another one, or none.
     difference: Mutex<Option<Difference>>,
 }
@@ -34,14 +39,29 @@ pub(crate) struct Difference {
 }
 
 impl Trouble {
-    /// Of a tier with this name, of one that has not said it, or of none, the name of which is empty.
-    pub(crate) fn at(place: Option<&str>) -> Self {
-        Self { place: place.map(str::to_owned), ..Self::default() }
+    /// Records the identity of the tier bucket, or an empty string if there is no tier.
+    pub(crate) fn set_place(&self, place: String) {
+        self.place.get_or_init(|| place);
     }
 
     /// The name of the place, if it is known.
     pub(crate) fn place(&self) -> Option<String> {
-        self.place.clone()
+        self.place.get().cloned()
+    }
+
+    /// Records that no other node uses a different bucket, so that this node may claim an unowned one.
+    pub(crate) fn confirm_place(&self) {
+        self.is_place_confirmed.send_replace(true);
+    }
+
+    /// Waits for [`Trouble::confirm_place`].
+    pub(crate) async fn place_confirmed(&self) {
+        let _ = self.is_place_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
+    }
+
+    /// Records that a bucket failed a check and stays unused until the next restart.
+    pub(crate) fn reject_bucket(&self) {
+        self.has_rejected_bucket.store(true, Ordering::Relaxed);
     }
 
     /// Notes whether other nodes have another tier; true when that is new.
@@ -76,7 +96,9 @@ impl Trouble {
         let blocked = failed.into_iter().zip(["takes nothing", "does not give what is read"]);
         let blocked = blocked.filter(|(at, _)| at.is_some_and(|at| at.elapsed() < TOLD));
         let blocked = blocked.map(|(_, what)| format!("the tier {what} just now: the server's log says why"));
-        difference.map(|difference| difference.text).into_iter().chain(blocked)
+        let rejected = "a bucket was rejected and is not used: see `bucket rejected` in the server's log";
+        let rejected = self.has_rejected_bucket.load(Ordering::Relaxed).then(|| rejected.to_owned());
+        difference.map(|difference| difference.text).into_iter().chain(rejected).chain(blocked)
     }
 }
 

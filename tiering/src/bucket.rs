@@ -26,9 +26,12 @@ use crate::chunk::{ChunkId, OpenChunk};
 use crate::create::{Name, Sink};
 use crate::directory::Directory;
 pub use crate::directory::InParts;
+use crate::failures::{Monitor, Operation};
 use crate::find::{CATALOGS, Failure, chunk_of, name};
+use crate::gate::Gate;
 use crate::hedge::Usual;
 use crate::pages::PAGE_BYTES;
+use crate::transport::Connector;
 
 /// What this process has asked of buckets, as they charge for it.
 #[derive(Debug)]
@@ -59,6 +62,8 @@ pub struct Bucket {
     directory: Option<Arc<Directory>>,
     /// How large objects are written there.
     parts: Option<InParts>,
+    monitor: Arc<Monitor>,
+    gate: Option<Gate>,
 }
 
 /// A catalog or a note.
@@ -88,6 +93,39 @@ impl Bucket {
     /// # Errors
     /// When there can be no such bucket.
     pub fn open(text: &str) -> Result<Self, String> {
+        Ok(Self { monitor: Arc::new(Monitor::new(text)), ..Self::connect(text)? })
+    }
+
+    /// Returns the same bucket with a connection pool of its own.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Bucket::open`].
+    pub fn reconnect(&self) -> Result<Self, String> {
+        Ok(Self { monitor: Arc::clone(&self.monitor), gate: self.gate.clone(), ..Self::connect(self.monitor.url())? })
+    }
+
+    /// Returns the same bucket with its requests subject to `gate`.
+    ///
+    /// [`Bucket::part`] is exempt, so that known chunks stay readable while the bucket refuses the writes of a probe.
+    #[must_use]
+    pub fn behind(&self, gate: Gate) -> Self {
+        Self { gate: Some(gate), ..self.clone() }
+    }
+
+    /// Returns the monitor that counts and logs the failed requests of this bucket.
+    #[must_use]
+    pub fn monitor(&self) -> &Monitor {
+        &self.monitor
+    }
+
+    /// Waits until the gate, if any, admits a request.
+    async fn admit(&self, operation: Operation) -> Result<(), Failure> {
+        let Some(gate) = &self.gate else { return Ok(()) };
+        gate.pass().await.inspect_err(|failure| self.monitor.failed(operation, failure))
+    }
+
+    fn connect(text: &str) -> Result<Self, String> {
         if let Some(dir) = Self::directory(text) {
             return Self::in_directory(dir);
         }
@@ -101,16 +139,19 @@ impl Bucket {
             ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()
                 .with_url(text)
                 .with_retry(retry)
+                .with_http_connector(Connector)
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::GoogleCloudStorage => GoogleCloudStorageBuilder::from_env()
                 .with_url(text)
                 .with_retry(retry)
+                .with_http_connector(Connector)
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::MicrosoftAzure => MicrosoftAzureBuilder::from_env()
                 .with_url(text)
                 .with_retry(retry)
+                .with_http_connector(Connector)
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::Local | ObjectStoreScheme::Memory | ObjectStoreScheme::Http | _ => {
@@ -144,7 +185,15 @@ impl Bucket {
     /// Over any store, for tests.
     #[must_use]
     pub fn over(store: Arc<dyn ObjectStore>) -> Self {
-        Self { store, prefix: Path::default(), usual: Arc::default(), directory: None, parts: None }
+        Self {
+            store,
+            prefix: Path::default(),
+            usual: Arc::default(),
+            directory: None,
+            parts: None,
+            monitor: Arc::default(),
+            gate: None,
+        }
     }
 
     /// The same, with large objects written so if it is a directory.
@@ -175,7 +224,11 @@ impl Bucket {
     /// What failed.
     pub async fn probe(&self, name: &str) -> Result<(), Unfit> {
         let path = self.path(name);
-        let unreachable = |what: &str, error: &Error| Unfit::Unreachable(format!("{what}: {}", told(error)));
+        let unreachable = |operation, what: &str, error: &Error| {
+            let reason = format!("{what}: {}", told(error));
+            self.monitor.failed(operation, &reason);
+            Unfit::Unreachable(reason)
+        };
         let lies = |what: &str| Err(Unfit::Lies(format!("{what} (tried with the object {path})")));
         // Some look whether a name is taken and then write: that shows only when several come at once.
         let race = |writer: u8| {
@@ -187,13 +240,13 @@ impl Bucket {
         // One that was tried again may have found its own object.
         let is_there = |created: &Result<_, _>| matches!(created, Ok(_) | Err(Error::AlreadyExists { .. }));
         if let (false, Some(Err(error))) = (raced.iter().any(is_there), raced.first()) {
-            return Err(unreachable("an object cannot be created", error));
+            return Err(unreachable(Operation::Put, "an object cannot be created", error));
         }
         let again = race(RACERS).await;
         let part = self.store.get_range(&path, 4..8).await;
         let listed = self.store.list_with_delimiter(Some(&self.path("probe"))).await;
         // One that cannot be deleted is told of by the listing of a later look into the bucket.
-        let _ = self.store.delete(&path).await;
+        let _ = self.delete(name).await;
         match again {
             Err(Error::AlreadyExists { .. }) if winners_count > 1 => {
                 return lies("the bucket lets several create an object who come at once: two leaders could both store");
@@ -207,17 +260,17 @@ impl Bucket {
                     "the bucket creates an object though there is one of that name: two leaders could both store",
                 );
             }
-            Err(error) => return Err(unreachable("an object cannot be created a second time", &error)),
+            Err(error) => return Err(unreachable(Operation::Put, "an object cannot be created a second time", &error)),
         }
         match part {
             Ok(part) if part[..] == b"race"[..] => {}
             Ok(_) => return lies("the bucket gives another part of an object than was asked for"),
-            Err(error) => return Err(unreachable("a part of an object cannot be read", &error)),
+            Err(error) => return Err(unreachable(Operation::Get, "a part of an object cannot be read", &error)),
         }
         match listed {
             Ok(listed) if listed.objects.iter().any(|object| object.location == path) => Ok(()),
             Ok(_) => lies("the bucket does not list an object that is there"),
-            Err(error) => Err(unreachable("objects cannot be listed", &error)),
+            Err(error) => Err(unreachable(Operation::List, "objects cannot be listed", &error)),
         }
     }
 
@@ -327,8 +380,10 @@ impl Bucket {
     }
 
     async fn folder(&self, name: &str) -> Result<ListResult, Failure> {
+        self.admit(Operation::List).await?;
         count(&REQUESTS.writes);
-        self.store.list_with_delimiter(Some(&self.path(name))).await.map_err(|error| failure(name, &error))
+        let listed = self.store.list_with_delimiter(Some(&self.path(name))).await;
+        self.monitor.record(Operation::List, listed.map_err(|error| failure(name, &error)))
     }
 
     /// Whose the place is, and whose it was.
@@ -379,10 +434,12 @@ impl Bucket {
     /// # Errors
     /// When the bucket does not answer.
     pub async fn delete(&self, name: &str) -> Result<(), Failure> {
-        match self.store.delete(&self.path(name)).await {
+        self.admit(Operation::Delete).await?;
+        let deleted = match self.store.delete(&self.path(name)).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(failure(name, &error)),
-        }
+        };
+        self.monitor.record(Operation::Delete, deleted)
     }
 
     /// Reads a part of an object.
@@ -401,7 +458,7 @@ impl Bucket {
             self.store.get_range(&path, range.clone()).await
         };
         let bytes = self.usual.hedged(read).await;
-        let bytes = bytes.map_err(|error| failure(name, &error))?;
+        let bytes = self.monitor.record(Operation::Get, bytes.map_err(|error| failure(name, &error)))?;
         let is_whole = bytes.len() as u64 == range.end - range.start;
         let short = || Failure::Lost(format!("{name}: it is shorter than it was"));
         if is_whole { Ok(bytes) } else { Err(short()) }
@@ -410,24 +467,35 @@ impl Bucket {
 
 impl Sink for Bucket {
     async fn put_new(&self, name: &str, object: Bytes) -> Result<Name, Failure> {
+        self.admit(Operation::Put).await?;
         count(&REQUESTS.writes);
         if let Some(directory) = &self.directory
             && let Some(created) = directory.create(name, &object, self.parts.clone()).await
         {
-            return created.map_err(|error| Failure::NotNow(format!("{name}: {error}")));
+            return self
+                .monitor
+                .record(Operation::Put, created.map_err(|error| Failure::NotNow(format!("{name}: {error}"))));
         }
-        match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
+        let created = match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(Name::Free),
             Err(Error::AlreadyExists { .. }) => Ok(Name::Taken),
             // A bucket that is not found may be made again, or be named rightly: nothing is lost by that.
             Err(error) => Err(Failure::NotNow(format!("{name}: {}", told(&error)))),
-        }
+        };
+        self.monitor.record(Operation::Put, created)
     }
 
     async fn whole(&self, name: &str) -> Result<Bytes, Failure> {
+        self.admit(Operation::Get).await?;
         count(&REQUESTS.reads);
-        let got = self.store.get(&self.path(name)).await.map_err(|error| failure(name, &error))?;
-        got.bytes().await.map_err(|error| failure(name, &error))
+        let read = async { self.store.get(&self.path(name)).await?.bytes().await };
+        match read.await.map_err(|error| failure(name, &error)) {
+            // Callers also use this request to test whether an object exists.
+            Err(absent @ Failure::Lost(_)) => {
+                self.monitor.record(Operation::Get, Ok::<_, Failure>(())).and(Err(absent))
+            }
+            read @ (Ok(_) | Err(Failure::NotNow(_))) => self.monitor.record(Operation::Get, read),
+        }
     }
 }
 

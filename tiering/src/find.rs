@@ -1,7 +1,6 @@
 //! Finds a stream's frames in the chunks of its group. Waits only for its [`Source`]; over one that has all at once, nothing waits.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::future::Future;
@@ -13,6 +12,7 @@ use model::{GroupId, StreamId};
 use table::{Block, BlockAt, Goal, Key, Lookup, Row, Seek, Step, Union};
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
+use crate::chunk_index::ChunkIndex;
 use crate::pages::PAGE_BYTES;
 
 /// Who has the bytes of a group's chunks.
@@ -144,7 +144,7 @@ pub struct Located {
 
 /// The chunks of each group, as a process has heard of them.
 #[derive(Debug, Clone, Default)]
-pub struct Known(BTreeMap<GroupId, Arc<Vec<Chunk>>>);
+pub struct Known(BTreeMap<GroupId, Arc<ChunkIndex>>);
 
 /// What becomes of the chunks of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,15 +162,18 @@ impl Known {
     pub fn apply(&mut self, group: GroupId, change: Change) {
         let chunks = Arc::make_mut(self.0.entry(group).or_default());
         match change {
-            Change::All(all) => *chunks = all,
+            Change::All(all) => {
+                *chunks = ChunkIndex::default();
+                all.into_iter().for_each(|chunk| chunks.push(chunk));
+            }
             Change::Put(chunk) => chunks.push(chunk),
-            Change::Dropped(dropped) => chunks.retain(|chunk| !dropped.contains(&chunk.id)),
+            Change::Dropped(dropped) => chunks.remove(&dropped.into_iter().collect()),
         }
     }
 
     /// Those of a group.
     #[must_use]
-    pub fn of(&self, group: GroupId) -> Arc<Vec<Chunk>> {
+    pub fn of(&self, group: GroupId) -> Arc<ChunkIndex> {
         self.0.get(&group).cloned().unwrap_or_default()
     }
 }
@@ -198,7 +201,7 @@ impl Error for Failure {}
 ///
 /// # Errors
 /// When a chunk cannot be read, or none has them.
-pub async fn find<S: Source + Sync>(source: &S, chunks: &[Chunk], wanted: Wanted) -> Result<Found, Failure> {
+pub async fn find<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Found, Failure> {
     let Located { open, range, end_seq_num } = locate(source, chunks, wanted).await?;
     let frames = frames(source, wanted.group, &open, range).await?;
     Ok(Found { frames, end_seq_num })
@@ -208,33 +211,25 @@ pub async fn find<S: Source + Sync>(source: &S, chunks: &[Chunk], wanted: Wanted
 ///
 /// # Errors
 /// When a chunk cannot be read, or none has them.
-pub async fn locate<S: Source + Sync>(source: &S, chunks: &[Chunk], wanted: Wanted) -> Result<Located, Failure> {
-    let distance = |chunk: &Chunk| {
-        let (first, last) = chunk.arrived_s;
-        first.saturating_sub(wanted.arrived_s).max(wanted.arrived_s.saturating_sub(last))
-    };
-    let rank = |(at, chunk): (usize, &Chunk)| (Reverse(distance(chunk)), Reverse(at));
-    // Nearly always the first one has them, and there may be many.
-    let Some(first) = chunks.iter().enumerate().map(rank).max() else { return Err(lost(wanted)) };
-    let (mut next, mut others, mut damaged) = (first, None, None);
-    loop {
-        match locate_in(source, &chunks[next.1.0], wanted).await {
+pub async fn locate<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Located, Failure> {
+    let (mut damaged, mut distant_count) = (None, 0);
+    for (distance_s, chunk) in chunks.nearest(wanted.arrived_s) {
+        if distance_s > 0 && damaged.is_some() {
+            break;
+        }
+        distant_count += usize::from(distance_s > 0);
+        if distant_count > DISTANT_CHUNKS_MAX {
+            return Err(Failure::NotNow(format!("{} among the {DISTANT_CHUNKS_MAX} nearest in time", lost(wanted))));
+        }
+        match locate_in(source, chunk, wanted).await {
             Ok(Some(located)) => return Ok(located),
             Ok(None) => {}
             // Another one of the same time may have them.
             Err(failure @ Failure::Lost(_)) => drop(damaged.get_or_insert(failure)),
             Err(failure @ Failure::NotNow(_)) => return Err(failure),
         }
-        let others = others.get_or_insert_with(|| {
-            let others = chunks.iter().enumerate().map(rank).filter(|ranked| *ranked != first);
-            others.collect::<BinaryHeap<_>>()
-        });
-        let may_have_them = |(Reverse(distance), _): &(Reverse<u32>, _)| *distance == 0 || damaged.is_none();
-        match others.pop().filter(may_have_them) {
-            Some(other) => next = other,
-            None => return Err(damaged.unwrap_or_else(|| lost(wanted))),
-        }
     }
+    Err(damaged.unwrap_or_else(|| lost(wanted)))
 }
 
 fn lost(Wanted { group, stream, from_seq_num, .. }: Wanted) -> Failure {
@@ -385,5 +380,8 @@ pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) 
     format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
 }
 
+/// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails as
+/// retriable, because an incomplete search does not prove that the record is lost.
+const DISTANT_CHUNKS_MAX: usize = 512;
 /// The folder of catalogs and notes.
 pub(crate) const CATALOGS: &str = "catalog";

@@ -20,12 +20,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::Instant;
 
 use self::contents::{Blob, Contents, Kept, Slot, Write};
 use self::fence::{Listed, Slots};
 use crate::bucket::Bucket;
 use crate::create::{Sink as _, create};
 use crate::find::Failure;
+use crate::progress;
 use crate::zones::Zones;
 
 /// Where a journal is.
@@ -124,7 +126,9 @@ impl Journal {
     pub async fn open(place: Arc<Place>, dir: &Path, nonce: u64) -> Result<Self, Failure> {
         let is_begun = place.is_begun().await?;
         let listed = place.slots.list().await?;
-        if is_begun && listed.is_empty() {
+        // A majority of the journal's own buckets has an object of every epoch. With most buckets empty, the remaining
+        // one may lack commits, and another node may be writing to a different majority.
+        if is_begun && 2 * listed.empty_count() > place.slots.buckets().len() {
             return Err(not_there(&place));
         }
         let epoch = place.slots.claim(&listed, 0, nonce).await?;
@@ -315,19 +319,18 @@ impl Wanted {
     }
 }
 
-/// Tries something until it is decided, for [`PATIENCE`] at most.
+/// Retries `attempt` until it is decided or [`PATIENCE`] has passed. An attempt that makes progress is not interrupted.
 async fn patiently<F: Future<Output = Result<(), Failure>>>(attempt: impl Fn() -> F) -> Result<(), Failure> {
-    let mut last = "too few buckets answer in time".to_owned();
-    let attempts = async {
-        loop {
-            match attempt().await {
-                Err(Failure::NotNow(why)) => last = why,
-                decided @ (Ok(()) | Err(Failure::Lost(_))) => return decided,
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
+    let (deadline, mut last) = (Instant::now() + PATIENCE, "too few buckets answer in time".to_owned());
+    while Instant::now() < deadline {
+        match progress::timeout(PATIENCE, attempt()).await {
+            Some(Err(Failure::NotNow(why))) => last = why,
+            Some(decided @ (Ok(()) | Err(Failure::Lost(_)))) => return decided,
+            None => break,
         }
-    };
-    tokio::time::timeout(PATIENCE, attempts).await.unwrap_or(Err(Failure::NotNow(last)))
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    Err(Failure::NotNow(last))
 }
 
 fn not_there(place: &Place) -> Failure {

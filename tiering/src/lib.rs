@@ -9,12 +9,17 @@
 #[cfg(feature = "bucket")]
 pub mod bucket;
 mod chunk;
+mod chunk_index;
 mod create;
 #[cfg(feature = "bucket")]
 mod directory;
 #[cfg(feature = "bucket")]
 pub mod disk_cache;
+#[cfg(feature = "bucket")]
+pub mod failures;
 mod find;
+#[cfg(feature = "bucket")]
+pub mod gate;
 #[cfg(feature = "bucket")]
 mod hedge;
 #[cfg(feature = "bucket")]
@@ -23,9 +28,13 @@ mod memory;
 mod merge;
 mod pages;
 #[cfg(feature = "bucket")]
+pub mod progress;
+#[cfg(feature = "bucket")]
 mod readers;
 #[cfg(feature = "bucket")]
 pub mod shelf;
+#[cfg(feature = "bucket")]
+mod transport;
 #[cfg(test)]
 #[cfg(feature = "bucket")]
 mod weather;
@@ -36,6 +45,7 @@ mod weather_tests;
 pub mod zones;
 
 pub use chunk::{Chunk, ChunkBuilder, ChunkId, OpenChunk, Packing, ROW_BYTES};
+pub use chunk_index::ChunkIndex;
 pub use create::{Name, Quorum, Sink, create};
 pub use find::{
     Change, Failure, Found, Known, Located, Slice, Source, Wanted, chunk_of, find, frames, locate, name, note_name,

@@ -39,6 +39,8 @@ pub(crate) struct Reader(Arc<Mutex<Ahead>>);
 pub(crate) struct Ahead {
     /// The chunk that he read last: nearly always it has what follows, too.
     pub(crate) chunk: Option<ChunkId>,
+    /// Bytes of frames returned to the reader so far.
+    pub(crate) consumed_bytes: u64,
     /// So many bytes are to be ahead of him. 0 until he has gone on once.
     wanted_bytes: u64,
     /// What is in memory or on its way, in order.

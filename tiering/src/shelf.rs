@@ -16,12 +16,15 @@ use tokio::sync::Semaphore;
 
 use crate::bucket::Bucket;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
+use crate::chunk_index::{ChunkIndex, distance_s};
 use crate::disk_cache::DiskCache;
+use crate::failures::Operation;
 use crate::find::{
     Change, Failure, Known, Located, Slice, Source, Wanted, frames, locate, locate_in, name, pages_of, streams_of,
     unpacked,
 };
 use crate::pages::PAGE_BYTES;
+use crate::progress::{self, Progress};
 use crate::readers::{More, RUN_BYTES, Reader, Readers, Run};
 
 /// One for all shards of a process.
@@ -38,6 +41,7 @@ pub struct Shelf {
     readers: Mutex<Readers>,
     /// Pages that are read ahead at a time, for all readers.
     ahead: Arc<Semaphore>,
+    progress: Progress,
 }
 
 /// Something of a chunk.
@@ -82,6 +86,7 @@ impl Shelf {
             disk: disk.map(Arc::new),
             readers: Mutex::new(Readers::new(Instant::now())),
             ahead: Arc::new(Semaphore::new(AHEAD_PAGES_MAX)),
+            progress: Progress::default(),
         }
     }
 
@@ -89,6 +94,12 @@ impl Shelf {
     #[must_use]
     pub const fn bucket(&self) -> &Bucket {
         &self.bucket
+    }
+
+    /// Returns the combined progress of all downloads.
+    #[must_use]
+    pub const fn progress(&self) -> &Progress {
+        &self.progress
     }
 
     /// Something becomes of the chunks of a group.
@@ -146,6 +157,7 @@ impl Shelf {
         let bytes_max = AHEAD_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
         let mut ahead = reader.ahead();
         ahead.chunk = Some(got.chunk);
+        ahead.consumed_bytes += got.bytes;
         if goes_on && let Some(more) = ahead.has_read(got, bytes_max) {
             tokio::spawn(Arc::clone(self).read_ahead(wanted, more, reader.clone()));
         }
@@ -168,32 +180,62 @@ impl Shelf {
         }
     }
 
-    /// Looks for records that follow some in the chunk `last`: in that, in the next one, and then anywhere.
+    /// Locates records for a reader whose previous read came from the chunk `last`.
     async fn locate(&self, last: Option<ChunkId>, wanted: Wanted) -> Result<Located, Failure> {
         let chunks = self.chunks(wanted.group);
-        let at = last.and_then(|last| chunks.iter().rposition(|chunk| chunk.id == last));
-        for chunk in at.iter().flat_map(|at| &chunks[*at..]).take(2) {
-            match locate_in(self, chunk, wanted).await {
-                Ok(Some(located)) => return Ok(located),
-                // One that is damaged does not have to be the one.
-                Ok(None) | Err(Failure::Lost(_)) => {}
-                Err(failure @ Failure::NotNow(_)) => return Err(failure),
-            }
+        let next = last.and_then(|last| chunks.starting_at(last).nth(1));
+        let includes_next = next.is_some_and(|next| distance_s(next.arrived_s, wanted.arrived_s) == 0);
+        if let Some(last) = last
+            && let Some(located) = self.locate_from(last, 1 + usize::from(includes_next), wanted).await?
+        {
+            return Ok(located);
         }
         locate(self, &chunks, wanted).await
     }
 
-    fn chunks(&self, group: GroupId) -> Arc<Vec<Chunk>> {
+    /// Searches `count` consecutive chunks, starting at `first`.
+    async fn locate_from(&self, first: ChunkId, count: usize, wanted: Wanted) -> Result<Option<Located>, Failure> {
+        let candidates: Vec<Chunk> = self.chunks(wanted.group).starting_at(first).take(count).copied().collect();
+        for chunk in &candidates {
+            match locate_in(self, chunk, wanted).await {
+                // One that is damaged does not have to be the one.
+                Ok(None) | Err(Failure::Lost(_)) => {}
+                found @ (Ok(Some(_)) | Err(Failure::NotNow(_))) => return found,
+            }
+        }
+        Ok(None)
+    }
+
+    fn chunks(&self, group: GroupId) -> Arc<ChunkIndex> {
         self.known.read().unwrap_or_else(PoisonError::into_inner).of(group)
+    }
+
+    /// Runs a request to the bucket, and fails it when it stalls.
+    fn unless_stalled<T>(
+        &self,
+        request: impl Future<Output = Result<T, Failure>>,
+    ) -> impl Future<Output = Result<T, Failure>> {
+        let request = self.progress.observe(progress::timeout(STALL_LIMIT, request));
+        async move {
+            request.await.unwrap_or_else(|| {
+                let stalled = Failure::NotNow(format!("the read made no progress for {STALL_LIMIT:?}"));
+                self.bucket.monitor().failed(Operation::Get, &stalled);
+                Err(stalled)
+            })
+        }
     }
 
     /// Has so many bytes in memory that follow, also where the stream goes on in another chunk.
     async fn read_ahead(self: Arc<Self>, wanted: Wanted, mut more: More, reader: Reader) {
+        // Read-ahead is speculative: the stream may have no more records in the tier. Opening a chunk downloads
+        // `PART_BYTES`, so a search may cost as much as this reader has consumed so far.
+        let affordable = usize::try_from(reader.ahead().consumed_bytes / PART_BYTES).unwrap_or(usize::MAX);
+        let chunks_max = 1 + affordable.min(AHEAD_CHUNKS_MAX);
         while more.bytes > 0 {
             let bytes_max = u32::try_from(more.bytes.min(RUN_BYTES)).expect("a run is short");
             let wanted = Wanted { from_seq_num: more.from_seq_num, bytes_max, records_max: u32::MAX, ..wanted };
             // At its end there is nothing more.
-            let Ok(located) = self.locate(Some(more.after), wanted).await else { break };
+            let Ok(Some(located)) = self.locate_from(more.after, chunks_max, wanted).await else { break };
             if !self.fetch(wanted.group, &located.open, pages_of(&located.range)) {
                 break;
             }
@@ -242,7 +284,7 @@ impl Shelf {
         let place = |parts: u64| chunk.bytes.saturating_sub(parts * PART_BYTES);
         let name = name(group, chunk.id);
         let fetch = self.bucket.part(&name, place(number + 1)..place(number));
-        self.pages.get_or_insert_async(&(group, chunk.id, Piece::Part(number)), in_time(fetch)).await
+        self.pages.get_or_insert_async(&(group, chunk.id, Piece::Part(number)), self.unless_stalled(fetch)).await
     }
 }
 
@@ -261,12 +303,6 @@ fn cache_of<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
     options.shards(2).hot_allocation(0.5).estimated_items_capacity(count).weight_capacity(bytes_max);
     let options = options.build().expect("it has what it needs");
     Cache::with_options(options, weight, DefaultHashBuilder::default(), DefaultLifecycle::default())
-}
-
-/// A bucket that does not answer is not waited for any longer than whoever reads.
-async fn in_time<T>(asked: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let late = |_| Failure::NotNow("the bucket does not answer in time".to_owned());
-    tokio::time::timeout(Duration::from_secs(10), asked).await.map_err(late)?
 }
 
 impl Source for Shelf {
@@ -299,7 +335,7 @@ impl Source for Shelf {
     async fn page(&self, group: GroupId, open: &OpenChunk, number: u64) -> Result<Bytes, Failure> {
         let (id, chunk) = (open.chunk().id, open.chunk());
         let fetch = unpacked(group, open, number, |place| self.stored(group, chunk, place));
-        self.pages.get_or_insert_async(&(group, id, Piece::Frames(number)), in_time(fetch)).await
+        self.pages.get_or_insert_async(&(group, id, Piece::Frames(number)), self.unless_stalled(fetch)).await
     }
 }
 
@@ -309,5 +345,9 @@ const PART_BYTES: u64 = 256 << 10;
 const TABLES_PART: u64 = 8;
 /// On their way for all readers together.
 const AHEAD_PAGES_MAX: usize = 64;
+/// The most later chunks that read-ahead searches for the continuation of a stream.
+const AHEAD_CHUNKS_MAX: usize = 32;
+/// A download that makes no progress for this long fails.
+const STALL_LIMIT: Duration = Duration::from_secs(10);
 /// Ahead of one reader.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;

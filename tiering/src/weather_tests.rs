@@ -1,5 +1,6 @@
 //! Probes, creates, zones and reads on a bad day.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use table::{FileId, Key, Place, Row};
 
 use crate::bucket::Unfit;
 use crate::disk_cache::DiskCache;
+use crate::gate::Gate;
 use crate::shelf::Shelf;
 use crate::weather::{Fault, Weather};
 use crate::zones::Zones;
@@ -154,4 +156,65 @@ async fn each_reader_of_a_stream_finds_his_next_pages_there_though_he_takes_litt
     for seq_num in [15_000, 79_000] {
         assert_eq!(read(&shelf, seq_num).await, Ok(()));
     }
+}
+
+/// Stores one chunk per second from time 1 on. Each has the next record of the stream given for it.
+async fn shelf_of_small_chunks(streams: impl Iterator<Item = StreamId>) -> (Arc<Weather>, Arc<Shelf>) {
+    let (weather, bucket) = Weather::bucket();
+    let (shelf, mut tails) = (Arc::new(Shelf::new(bucket.clone(), 128 << 20, None)), BTreeMap::new());
+    for (number, stream) in (1..).zip(streams) {
+        let (id, tail) = (ChunkId { term: 1, number }, tails.entry(stream).or_insert(0));
+        let row = Row {
+            key: Key { group: GROUP, stream, first_seq_num: *tail },
+            end_seq_num: *tail + 1,
+            first_timestamp: 0,
+            last_timestamp: 0,
+            place: Place { file: FileId(0), offset: 0 },
+            span_bytes: 64,
+            frames_bytes: 64,
+            frames_count: 1,
+            records_count: 1,
+            metered_bytes: 64,
+            arrived_s: number,
+        };
+        *tail += 1;
+        let mut chunk = ChunkBuilder::new(GROUP, id, Compression::None);
+        chunk.push(&row, &[&[0; 64]]).unwrap();
+        let (chunk, object) = chunk.finish().unwrap().unwrap();
+        create(&bucket, &name(GROUP, id), object.into()).await.unwrap();
+        shelf.apply(GROUP, Change::Put(chunk));
+    }
+    (weather, shelf)
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
+    let streams = (1..=80).map(|second| if second % 20 == 1 { STREAM } else { StreamId(2) });
+    let (weather, shelf) = shelf_of_small_chunks(streams).await;
+    for (seq_num, arrived_s) in (0..).zip([1, 21, 41, 61]) {
+        shelf.read(Wanted { arrived_s, ..Wanted::one(GROUP, STREAM, seq_num) }, |_| Some(())).await.unwrap();
+        // Lets read-ahead finish.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(weather.reads_count(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn search_for_a_missing_record_is_bounded_and_does_not_report_a_loss() {
+    let (weather, shelf) = shelf_of_small_chunks(std::iter::repeat_n(StreamId(2), 600)).await;
+    let read = shelf.read(Wanted { arrived_s: 300, ..Wanted::one(GROUP, STREAM, 0) }, |_| Some(())).await;
+    assert!(matches!(read, Err(Failure::NotNow(_))), "{read:?}");
+    assert_eq!(weather.reads_count(), 1 + 512);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bucket_receives_no_write_before_its_gate_opens() {
+    let ((_, bucket), gate) = (Weather::bucket(), Gate::default());
+    let gated = bucket.behind(gate.clone());
+    assert!(matches!(gated.put_new("name", "x".into()).await, Err(Failure::NotNow(_))), "undecided");
+    gate.close("unsafe".to_owned());
+    assert!(matches!(gated.put_new("name", "x".into()).await, Err(Failure::NotNow(why)) if why.contains("unsafe")));
+    assert!(matches!(bucket.whole("name").await, Err(Failure::Lost(_))));
+    gate.open();
+    assert_eq!(create(&gated, "name", "x".into()).await, Ok(()));
 }

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use crate::bucket::Bucket;
 use crate::create::{Quorum, create};
 use crate::find::Failure;
+use crate::progress;
 
 /// Buckets that get the same objects.
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Zones {
         for (at, bucket) in self.buckets.iter().enumerate() {
             for (name, object) in objects.iter().cloned() {
                 let bucket = bucket.clone();
-                creates.spawn(async move { create(&bucket, &name, object).await.map(|()| at) });
+                creates.spawn(progress::inherit(async move { create(&bucket, &name, object).await.map(|()| at) }));
             }
         }
         let mut quorum = Quorum::new(self.buckets.len(), objects);

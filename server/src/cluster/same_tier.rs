@@ -10,17 +10,32 @@ use crate::peers::membership::NodeId;
 use crate::trouble::Difference;
 
 /// Says so in the log and to whoever asks, as long as another node has another tier; and then this one stores nothing in its own.
+///
+/// Also confirms this node's bucket once a majority of the nodes know their tiers and none has a different bucket. Each
+/// node publishes its bucket's identity before it compares, so at most one of two connected nodes with different
+/// buckets confirms its own.
 pub(crate) async fn watch(door: Rc<PeerDoor>) {
+    let (nodes, trouble) = (&door.peers.membership.nodes, door.health.tier());
+    let (mut pause, mut is_confirmed) = (RETRY_MIN, false);
     loop {
-        let seen = look_at(&door.peers.membership.nodes).await;
-        let found = difference(seen.iter().filter_map(|node| node.about.as_ref()));
-        let trouble = door.health.tier();
+        // A node cannot always connect to its own address.
+        let own = door.about();
+        let seen = look_at(nodes).await;
+        let abouts =
+            seen.iter().filter_map(|node| if node.member.id == own.id { Some(&own) } else { node.about.as_ref() });
+        let found = difference(abouts.clone());
         if trouble.differs(found.clone())
             && let Some(Difference { text, .. }) = found
         {
             tracing::error!("{text}");
         }
-        tokio::time::sleep(LOOK).await;
+        let has_majority = 2 * abouts.filter(|about| about.tier.is_some()).count() > nodes.len();
+        if own.tier.is_some() && has_majority && !trouble.is_elsewhere() {
+            trouble.confirm_place();
+            is_confirmed = true;
+        }
+        tokio::time::sleep(if is_confirmed { LOOK } else { pause }).await;
+        pause = RETRY_MAX.min(2 * pause);
     }
 }
 
@@ -51,6 +66,9 @@ pub(super) fn difference<'a>(nodes: impl Iterator<Item = &'a About>) -> Option<D
 }
 
 const LOOK: Duration = Duration::from_secs(30);
+/// The pause between comparisons until the bucket is confirmed.
+const RETRY_MIN: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -18,9 +18,9 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// To the bucket that a URL names.
-    pub(super) fn open(url: &str) -> Result<Self, String> {
-        Ok(Self { bucket: Bucket::open(url)?, threads: Threads::start("tier-send", step_back)? })
+    /// Starts a sender for `bucket`.
+    pub(super) fn open(bucket: &Bucket) -> Result<Self, String> {
+        Ok(Self { bucket: bucket.reconnect()?, threads: Threads::start("tier-send", step_back)? })
     }
 
     /// See [`create`].

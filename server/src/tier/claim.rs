@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tiering::Failure;
 use tiering::bucket::Bucket;
+use tiering::failures::Operation;
 
 use crate::peers::membership::Mark;
 use crate::peers::whole_file;
@@ -93,7 +94,7 @@ impl Claim {
         bucket: &Bucket,
         store: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        self.hold(bucket).await?;
+        self.hold(bucket).await.inspect_err(|failure| bucket.monitor().failed(Operation::Put, failure))?;
         let stored = store.await?;
         self.hold(bucket).await.map(|()| stored)
     }

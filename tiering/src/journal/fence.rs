@@ -30,8 +30,9 @@ pub(super) struct Slots {
 pub(super) struct Listed(BTreeMap<usize, BTreeMap<Slot, u64>>);
 
 impl Listed {
-    pub(super) fn is_empty(&self) -> bool {
-        self.all().next().is_none()
+    /// Returns the number of buckets that responded with an empty listing.
+    pub(super) fn empty_count(&self) -> usize {
+        self.0.values().filter(|slots| slots.is_empty()).count()
     }
 
     /// Slots in which an owner has stored something; the same may come several times.

@@ -121,6 +121,13 @@ async fn all_buckets_may_lose_their_objects_one_after_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn journal_is_not_opened_when_two_of_three_buckets_are_different_ones() {
+    let (mut sky, _) = Sky::begun(3, "a").await;
+    (sky.zones[1], sky.zones[2]) = (Weather::bucket(), Weather::bucket());
+    assert!(matches!(sky.open(2).await, Err(Failure::Lost(why)) if why.contains("in other buckets")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn damage_is_made_up_for_by_another_bucket_or_refused() {
     let (sky, mut journal) = Sky::begun(3, "a").await;
     journal.commit().await.unwrap();

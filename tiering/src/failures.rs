@@ -1,0 +1,143 @@
+//! Counters and rate-limited log lines for failed bucket requests.
+//!
+//! A request counts once, after the client's own retries. An expected negative response is not a failure: a name that
+//! is already taken, or an optional object that does not exist.
+
+use std::fmt::Display;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::progress::Observers;
+
+/// The kind of a bucket request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// Uploads an object.
+    Put,
+    /// Reads an object or a part of it.
+    Get,
+    /// Lists objects.
+    List,
+    /// Deletes an object.
+    Delete,
+}
+
+impl Operation {
+    /// All operations.
+    pub const ALL: [Self; 4] = [Self::Put, Self::Get, Self::List, Self::Delete];
+
+    /// Returns the name used in metrics and log lines.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::List => "list",
+            Self::Delete => "delete",
+        }
+    }
+
+    /// Returns the number of failed requests of this kind in this process, over all buckets.
+    #[must_use]
+    pub fn failures_total(self) -> u64 {
+        FAILURES[self as usize].load(Ordering::Relaxed)
+    }
+}
+
+/// Records the outcome of the requests to one bucket.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    url: String,
+    outages: [Mutex<Outage>; Operation::ALL.len()],
+}
+
+impl Monitor {
+    pub(crate) fn new(url: &str) -> Self {
+        Self { url: url.to_owned(), ..Self::default() }
+    }
+
+    /// Returns the URL of the bucket.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Records the result of a request and returns it.
+    ///
+    /// # Errors
+    ///
+    /// The error of `result`.
+    pub fn record<T, E: Display>(&self, operation: Operation, result: Result<T, E>) -> Result<T, E> {
+        result.inspect(|_| self.succeeded(operation)).inspect_err(|error| self.failed(operation, error))
+    }
+
+    /// Counts a failed request. Logs it unless a failure of the same operation was logged in the last 30 s.
+    pub fn failed(&self, operation: Operation, error: &dyn Display) {
+        FAILURES[operation as usize].fetch_add(1, Ordering::Relaxed);
+        let failures = self.outage(operation).fail(Instant::now());
+        if let Some(failures) = failures {
+            tracing::warn!(bucket = %self.url, operation = operation.label(), failures, %error, "bucket request failed");
+        }
+    }
+
+    fn succeeded(&self, operation: Operation) {
+        Observers::current().report(Duration::ZERO);
+        let ended = self.outage(operation).end(Instant::now());
+        if let Some((failures, duration)) = ended {
+            let (operation, outage_secs) = (operation.label(), duration.as_secs());
+            tracing::info!(bucket = %self.url, operation, failures, outage_secs, "bucket recovered");
+        }
+    }
+
+    fn outage(&self, operation: Operation) -> MutexGuard<'_, Outage> {
+        self.outages[operation as usize].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The consecutive failures of one operation.
+#[derive(Debug, Default)]
+struct Outage {
+    started: Option<Instant>,
+    failures: u64,
+    /// The last warning, which may belong to an earlier outage.
+    warned: Option<Instant>,
+}
+
+impl Outage {
+    /// Returns the number of consecutive failures if a warning is due.
+    fn fail(&mut self, now: Instant) -> Option<u64> {
+        self.started.get_or_insert(now);
+        self.failures += 1;
+        if self.warned.is_some_and(|warned| now < warned + WARNING_INTERVAL) {
+            return None;
+        }
+        self.warned = Some(now);
+        Some(self.failures)
+    }
+
+    /// Returns the number of failures and their duration if they caused a warning.
+    fn end(&mut self, now: Instant) -> Option<(u64, Duration)> {
+        let (started, failures) = (self.started.take()?, std::mem::take(&mut self.failures));
+        self.warned.is_some_and(|warned| warned >= started).then(|| (failures, now - started))
+    }
+}
+
+static FAILURES: [AtomicU64; Operation::ALL.len()] = [const { AtomicU64::new(0) }; Operation::ALL.len()];
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flapping_bucket_logs_one_warning_and_one_recovery_per_interval() {
+        let (mut outage, start) = (Outage::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!([outage.fail(at(0)), outage.fail(at(1))], [Some(1), None]);
+        assert_eq!([outage.end(at(2)), outage.end(at(3))], [Some((2, Duration::from_secs(2))), None]);
+        assert_eq!((outage.fail(at(4)), outage.end(at(5))), (None, None));
+        assert_eq!([outage.fail(at(29)), outage.fail(at(30))], [None, Some(2)]);
+        assert_eq!(outage.end(at(31)), Some((2, Duration::from_secs(2))));
+    }
+}

@@ -1,0 +1,42 @@
+//! A gate that keeps requests away from a bucket until the bucket has passed its checks.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::find::Failure;
+
+/// Decides whether a bucket may be used. Requests wait while no decision exists. Clones share the decision.
+#[derive(Debug, Clone)]
+pub struct Gate(watch::Sender<Option<Result<(), String>>>);
+
+impl Default for Gate {
+    fn default() -> Self {
+        Self(watch::Sender::new(None))
+    }
+}
+
+impl Gate {
+    /// Lets requests through.
+    pub fn open(&self) {
+        self.0.send_replace(Some(Ok(())));
+    }
+
+    /// Fails requests with `reason`.
+    pub fn close(&self, reason: String) {
+        self.0.send_replace(Some(Err(reason)));
+    }
+
+    /// Waits for a decision, for at most [`WAIT_MAX`].
+    pub(crate) async fn pass(&self) -> Result<(), Failure> {
+        let mut decision = self.0.subscribe();
+        let decided = async { decision.wait_for(Option::is_some).await.ok().and_then(|decided| decided.clone()) };
+        let decided = tokio::time::timeout(WAIT_MAX, decided).await.ok().flatten();
+        let undecided = || Err("it has not been probed and compared with the other nodes' buckets yet".to_owned());
+        decided
+            .unwrap_or_else(undecided)
+            .map_err(|reason| Failure::NotNow(format!("the bucket is not in use: {reason}")))
+    }
+}
+
+const WAIT_MAX: Duration = Duration::from_secs(10);
