@@ -573,9 +573,6 @@ def test_what_a_standard_stream_is_answered_for_is_in_the_tier_from_its_first_re
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         stream = stream_of(server)
         assert stream.append("first").status == 200
-        # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
-        stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
-        wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         answer = stream.append("second")
