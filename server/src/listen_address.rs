@@ -190,7 +190,7 @@ mod tests {
     fn a_port_is_not_shared_with_another_server() {
         let (address, _listeners) = bind(SocketAddr::from(([127, 0, 0, 1], 0)), 2).expect("a free port");
         assert_ne!(address.port(), 0);
-        assert_eq!(bind(address, 1).expect_err("it is taken").kind(), std::io::ErrorKind::AddrInUse);
+        assert_eq!(bind(address, 1).expect_err("it is taken").kind(), ErrorKind::AddrInUse);
     }
 
     #[test]

@@ -77,7 +77,8 @@ impl Monitor {
         FAILURES[operation as usize].fetch_add(1, Ordering::Relaxed);
         let failures = self.outage(operation).fail(Instant::now());
         if let Some(failures) = failures {
-            tracing::warn!(bucket = %self.url, operation = operation.label(), failures, %error, "bucket request failed");
+            let operation = operation.label();
+            tracing::warn!(bucket = %self.url, operation, failures, %error, "bucket request failed");
         }
     }
 
