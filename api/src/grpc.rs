@@ -9,10 +9,12 @@ pub mod frame;
 pub mod metadata;
 pub mod read;
 pub mod status;
+mod strict;
 pub mod token;
 
 use model::{BasinName, InvalidName, NamePrefix, StreamName};
 
+pub use self::strict::decode_strict;
 use crate::query::ListQuery;
 use crate::status::{ApiError, Code};
 

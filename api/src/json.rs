@@ -11,6 +11,7 @@ mod read;
 mod request;
 mod resource;
 mod resources;
+mod strict;
 mod time;
 mod token;
 

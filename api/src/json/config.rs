@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::object::Object;
 use super::resource::cipher_name;
+use super::strict::NoUnknownFields;
 use crate::schema::{self, boolean, nullable, object, one_of, text};
 use crate::status::{ApiError, Code};
 use crate::text::Json;
@@ -80,6 +81,8 @@ pub(super) struct StreamConfigJson {
     retention_policy: Option<RetentionJson>,
     timestamping: Option<Object<TimestampingJson>>,
     delete_on_empty: Option<Object<DeleteOnEmptyJson>>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 impl StreamConfigJson {
@@ -108,6 +111,8 @@ pub(super) struct BasinConfigJson {
     create_stream_on_append: bool,
     /// Whether a read or a check of the tail of a stream that is missing creates it.
     create_stream_on_read: bool,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 impl BasinConfigJson {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::config::{CipherJson, ModeJson, OutOfRange, RetentionJson, checked_storage_class};
 use super::object::Object;
+use super::strict::NoUnknownFields;
 use crate::schema;
 use crate::status::ApiError;
 
@@ -62,6 +63,11 @@ pub(super) struct BasinPatchJson {
     create_stream_on_append: Option<bool>,
     /// Null changes nothing.
     create_stream_on_read: Option<bool>,
+    /// The name from the path, which an SDK may repeat in the body. It has no effect.
+    #[serde(rename = "basin")]
+    _basin: Option<String>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// Changes to the configuration of a stream: a key that is absent is left as it is, null goes back to the basin's default.
@@ -77,6 +83,11 @@ pub(super) struct StreamPatchJson {
     timestamping: Field<Object<TimestampingPatchJson>>,
     #[schemars(with = "Option<DeleteOnEmptyPatchJson>")]
     delete_on_empty: Field<Object<DeleteOnEmptyPatchJson>>,
+    /// The name from the path, which an SDK may repeat in the body. It has no effect.
+    #[serde(rename = "stream")]
+    _stream: Option<String>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 impl StreamPatchJson {

@@ -10,6 +10,7 @@ use super::bad_json;
 use super::config::{BasinConfigJson, StreamConfigJson};
 use super::location::checked_location;
 use super::object::Object;
+use super::strict::NoUnknownFields;
 use crate::schema;
 use crate::status::{ApiError, Code};
 
@@ -96,6 +97,11 @@ pub(super) struct CreateBasinJson {
     config: Option<Object<BasinConfigJson>>,
     #[schemars(schema_with = "schema::location_field", default)]
     location: Option<String>,
+    /// The former name of `location`, which older SDKs send. It has no effect.
+    #[serde(rename = "scope")]
+    _scope: Option<String>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// A basin as it shall be: what is not mentioned gets its default.
@@ -106,6 +112,11 @@ pub(super) struct EnsureBasinJson {
     config: Option<Object<BasinConfigJson>>,
     #[schemars(schema_with = "schema::location_field", default)]
     location: Option<String>,
+    /// The former name of `location`, which older SDKs send. It has no effect.
+    #[serde(rename = "scope")]
+    _scope: Option<String>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// A stream to be created.
@@ -115,6 +126,8 @@ pub(super) struct CreateStreamJson {
     #[schemars(schema_with = "schema::stream_name_field")]
     stream: String,
     config: Option<Object<StreamConfigJson>>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 fn optional<'a, T: Deserialize<'a> + Default>(body: &'a [u8]) -> Result<T, ApiError> {
@@ -139,7 +152,7 @@ mod tests {
 
     #[test]
     fn requests_are_what_they_say() {
-        let body = br#"{"basin":"my-basin","location":"aws:us-east-1","x":1,"config":{"create_stream_on_read":true}}"#;
+        let body = br#"{"basin":"my-basin","location":"aws:us-east-1","config":{"create_stream_on_read":true}}"#;
         let create = parse_create_basin(body).expect("valid");
         assert_eq!((create.basin.as_str(), create.location.as_deref()), ("my-basin", Some("aws:us-east-1")));
         assert_eq!(create.config, BasinConfig { create_stream_on_read: true, ..BasinConfig::default() });

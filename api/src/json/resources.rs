@@ -72,8 +72,11 @@ pub fn parse_resources(file: &[u8]) -> Result<Resources, InvalidResources> {
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct ResourcesJson {
-    // Other keys are let in here and nowhere else: editors put `$schema` beside it.
+    /// Editors use this key for validation.
+    #[serde(rename = "$schema")]
+    _schema: Option<String>,
     #[serde(default)]
     basins: Vec<BasinJson>,
 }
@@ -300,6 +303,7 @@ mod tests {
             ("{".to_owned(), "", "EOF"),
             ("7".to_owned(), "", "invalid type"),
             ("{} x".to_owned(), "", "trailing characters"),
+            (r#"{"network_policies":[]}"#.to_owned(), "network_policies: ", "unknown field"),
             (r#"{"basins":[{"name":"x"}]}"#.to_owned(), "basins[0].name: ", "between 8 and 48"),
             (r#"{"basins":[{"config":{}}]}"#.to_owned(), "basins[0]: ", "missing field `name`"),
             (

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::bad_json;
 use super::object::Object;
 use super::resource::list;
+use super::strict::NoUnknownFields;
 use super::time::{parse_rfc3339, rfc3339_ns};
 use crate::schema::{self, boolean, list_of, nullable, object, text, time};
 use crate::status::{ApiError, Code};
@@ -53,7 +54,7 @@ pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiErro
     }
     let Object(groups) = scope.op_groups.unwrap_or_default();
     let group = |json: Option<Object<ReadWriteJson>>| {
-        let Object(ReadWriteJson { read, write }) = json.unwrap_or_default();
+        let Object(ReadWriteJson { read, write, .. }) = json.unwrap_or_default();
         ReadWrite { read: read.unwrap_or(false), write: write.unwrap_or(false) }
     };
     let set = |json: Option<SetJson>| json.map(ResourceSet::from);
@@ -87,6 +88,8 @@ pub(super) struct IssueJson {
     /// Whether the names of streams that its bearer gives get the prefix of the scope's streams. Needs such a prefix.
     auto_prefix_streams: Option<bool>,
     scope: Object<ScopeJson>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// What a token may do, and to what. It must permit some operation, and no more than the token that issues it.
@@ -102,6 +105,8 @@ struct ScopeJson {
     op_groups: Option<Object<GroupsJson>>,
     #[schemars(schema_with = "schema::operations_field", default)]
     ops: Option<Vec<String>>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// Names that a token may use.
@@ -131,6 +136,8 @@ struct GroupsJson {
     account: Option<Object<ReadWriteJson>>,
     basin: Option<Object<ReadWriteJson>>,
     stream: Option<Object<ReadWriteJson>>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// Operations of a group: those that read and those that write. Null or absent: no.
@@ -139,6 +146,8 @@ struct GroupsJson {
 struct ReadWriteJson {
     read: Option<bool>,
     write: Option<bool>,
+    #[serde(flatten)]
+    _unknown: NoUnknownFields,
 }
 
 /// `{"access_token":…}`, the one time that a secret is shown.
@@ -241,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_request_is_what_it_says_and_a_listing_says_it_again() {
-        let body = br#"{"id":"app","expires_at":"2030-01-31T12:00:00.5Z","auto_prefix_streams":true,"x":1,"scope":{
+        let body = br#"{"id":"app","expires_at":"2030-01-31T12:00:00.5Z","auto_prefix_streams":true,"scope":{
             "basins":{"exact":"my-basin"},"streams":{"prefix":"a/"},"access_tokens":null,
             "op_groups":{"account":null,"stream":{"read":true}},"ops":["trim","list-basins"]}}"#;
         let issue = parse_issue_access_token(body).expect("valid");

@@ -1,6 +1,6 @@
 //! `AccountService`: basins and access tokens.
 
-use api::grpc::{basin_name, config, decode, list_query, token, v1alpha};
+use api::grpc::{basin_name, config, decode, decode_strict, list_query, token, v1alpha};
 use api::json::CreateBasin;
 use api::{ApiError, Code};
 use bytes::Bytes;
@@ -28,7 +28,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn create_basin(&self, message: Bytes) -> Result<Reply, Refused> {
-        let CreateBasinRequest { basin, config, scope: _ } = decode(message)?;
+        let CreateBasinRequest { basin, config, scope: _ } = decode_strict("CreateBasinRequest", message)?;
         // One who may create no basin at all need not know what is wrong with this one.
         self.access.permit(Operation::CreateBasin, On::default())?;
         let config = config::basin_config(config.as_ref())?;
@@ -46,7 +46,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn reconfigure_basin(&self, message: Bytes) -> Result<Reply, Refused> {
-        let request: ReconfigureBasinRequest = decode(message)?;
+        let request: ReconfigureBasinRequest = decode_strict("ReconfigureBasinRequest", message)?;
         let basin = self.one_basin(Operation::ReconfigureBasin, &request.basin)?;
         let mask = request.mask.as_ref().map(|mask| &*mask.paths);
         let change = config::basin_change(request.config.as_ref(), mask)?;
@@ -63,7 +63,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn issue_token(&self, message: Bytes) -> Result<Reply, Refused> {
-        let request: IssueAccessTokenRequest = decode(message)?;
+        let request: IssueAccessTokenRequest = decode_strict("IssueAccessTokenRequest", message)?;
         self.access.permit(Operation::IssueAccessToken, On::default())?;
         let info = request.info.ok_or_else(|| ApiError::new(Code::Invalid, "info is missing"))?;
         let wanted = token::issue_access_token(info)?;

@@ -1,7 +1,7 @@
 //! `BasinService`: the streams of a basin.
 
 use api::grpc::token::seconds;
-use api::grpc::{config, decode, list_query, v1alpha};
+use api::grpc::{config, decode, decode_strict, list_query, v1alpha};
 use api::json;
 use bytes::Bytes;
 use model::token::Operation;
@@ -25,7 +25,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn create_stream(&self, message: Bytes) -> Result<Reply, Refused> {
-        let request: CreateStreamRequest = decode(message)?;
+        let request: CreateStreamRequest = decode_strict("CreateStreamRequest", message)?;
         let name = self.stream(&request.stream)?;
         let basin = self.basin(&[Operation::CreateStream], Some(&name))?;
         let config = config::stream_config(request.config.as_ref())?;
@@ -51,7 +51,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn reconfigure_stream(&self, message: Bytes) -> Result<Reply, Refused> {
-        let request: ReconfigureStreamRequest = decode(message)?;
+        let request: ReconfigureStreamRequest = decode_strict("ReconfigureStreamRequest", message)?;
         let name = self.stream(&request.stream)?;
         let basin = self.basin(&[Operation::ReconfigureStream], Some(&name))?;
         let mask = request.mask.as_ref().map(|mask| &*mask.paths);

@@ -1,0 +1,48 @@
+"""A restriction or cipher that the server does not implement is rejected, not ignored."""
+
+import pytest
+
+import raw_grpc
+import raw_http
+
+pytestmark = pytest.mark.ours
+
+INVALID_ARGUMENT = 3
+
+
+def field(number, value):
+    """Encodes a short length-delimited protobuf field."""
+    return bytes([number << 3 | 2, len(value)]) + value
+
+
+def is_issued(account, token_id):
+    return bool(account.send("GET", f"/access-tokens?prefix={token_id}").json()["access_tokens"])
+
+
+def test_token_with_an_unknown_restriction_is_not_issued(account):
+    request = {"id": raw_http.unique("token"), "scope": {"ops": ["list-basins"]}}
+    response = account.send("POST", "/access-tokens", {**request, "network_policy": "office-only"})
+    assert (response.status, response.code) == (400, "bad_json") and "network_policy" in response.json()["message"]
+    assert not is_issued(account, request["id"])
+    assert account.send("POST", "/access-tokens", {**request, "network_policy": None}).status == 201
+
+
+def test_grpc_token_with_an_unknown_restriction_is_not_issued(account):
+    token_id = raw_http.unique("token")
+    info = field(1, token_id.encode()) + field(4, field(5, b"\x01"))
+
+    def issue(info):
+        method = "/s2.v1alpha.AccountService/IssueAccessToken"
+        return raw_grpc.call(account.target, method, raw_grpc.framed(field(1, info)))
+
+    response = issue(info + field(5, b"office-only"))
+    assert response.status == INVALID_ARGUMENT and "AccessTokenInfo" in response.message
+    assert not is_issued(account, token_id)
+    assert issue(info).status == 0 and is_issued(account, token_id)
+
+
+def test_basin_with_a_misspelt_cipher_setting_is_not_created(account):
+    name = raw_http.unique("basin")
+    response = account.send("POST", "/basins", {"basin": name, "config": {"stream_cypher": "aegis-256"}})
+    assert (response.status, response.code) == (400, "bad_json")
+    assert account.send("GET", f"/basins/{name}").status == 404
