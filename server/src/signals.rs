@@ -99,6 +99,7 @@ fn end(stage: &Mutex<Stage>, name: &str) {
         }
         Stage::Starting { .. } if is_ours => {
             // It has become part of a cluster before it was done with its start.
+            tracing::info!("restarting to apply a cluster change");
             log::end();
             let error = process::begin_again();
             tracing::error!(status = EXIT_ABORTED, "cannot begin again: {error}");
@@ -109,10 +110,14 @@ fn end(stage: &Mutex<Stage>, name: &str) {
             log::exit(0);
         }
         Stage::Serving { told, .. } => {
-            tracing::info!(
-                "{name}: draining; another one later than {} s from now stops at once",
-                REPEAT_TIME.as_secs()
-            );
+            if is_ours {
+                tracing::info!("restarting to apply a cluster change: draining");
+            } else {
+                tracing::info!(
+                    "{name}: draining; another one later than {} s from now stops at once",
+                    REPEAT_TIME.as_secs()
+                );
+            }
             // Who does not listen any more is on its way out already.
             let _ = told.send(());
             *stage = Stage::Draining { since: Instant::now() };
