@@ -32,6 +32,7 @@ mod kept;
 mod lease;
 mod outcome_cache;
 mod own_disk;
+mod probe;
 mod read;
 mod recover;
 mod replay;
@@ -362,6 +363,8 @@ pub struct ShardStats {
     pub tier_lacks_since_us: Option<u64>,
     /// Whether there is a tier.
     pub has_tier: bool,
+    /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.
+    pub is_class_unavailable: bool,
     /// How its groups are led, and how far their other replicas are.
     pub groups: GroupsShown,
     /// Times that a group was led by another node than before, or by none.
@@ -521,7 +524,8 @@ impl Shard {
     }
 
     fn serve(&mut self, now: Now, request: Request, effects: &mut Effects) {
-        if !self.turns_away(&request, effects) {
+        // A probe checks leadership itself, and needs no ReadIndex round.
+        if matches!(request.op, Op::Probe { .. }) || !self.turns_away(&request, effects) {
             self.serve_here(now, request, effects);
         }
     }
@@ -569,6 +573,7 @@ impl Shard {
             Op::IssueToken { token, issuer } => self.issue_token(now, to, token, issuer.as_deref(), effects),
             Op::RevokeToken { id, last_administrator } => self.revoke_token(now, to, &id, last_administrator, effects),
             Op::AppliedIndex { group } => self.applied_index(to, group, effects),
+            Op::Probe { group, needs_all } => effects.reply(to, self.probe(now, group, needs_all)),
             Op::AwaitApplied { group, index } => self.await_applied(now, to, (group, index), effects),
             Op::Lead(order) => self.take_order(now, to, order, effects),
             Op::Recall { origin, asked_us } => self.recall(now, to, (origin, asked_us), effects),
@@ -731,6 +736,7 @@ const fn log_bytes_max(op: &Op) -> usize {
         | Op::CancelFollow(_)
         | Op::GetStreamConfig { .. }
         | Op::AppliedIndex { .. }
+        | Op::Probe { .. }
         | Op::AwaitApplied { .. }
         | Op::Lead(_)
         | Op::Recall { .. }

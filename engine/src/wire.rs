@@ -215,6 +215,7 @@ choices!(Op {
     24 Lead(order);
     25 Recall { origin, asked_us };
     26 OfClass { group, ask };
+    27 Probe { group, needs_all };
 });
 choices!(ClassAsk { 1 Ticket; 2 Streams { basin_id, names }; 3 Storage(of); });
 choices!(LeadOrder { 1 Rest(is_resting); 2 Move(group, to); });

@@ -117,6 +117,7 @@ fn ops() -> Vec<Op> {
         Op::IssueToken { token: token(), issuer: Some(token()) },
         Op::RevokeToken { id: token().id.clone(), last_administrator: LastAdministrator::Stays },
         Op::AppliedIndex { group: GroupId(0) },
+        Op::Probe { group: GroupId(3), needs_all: true },
         Op::AwaitApplied { group: GroupId(0), index: 6 },
         Op::Lead(LeadOrder::Rest(true)),
         Op::Lead(LeadOrder::Move(GroupId(3), ReplicaId(4))),

@@ -159,14 +159,26 @@ impl Watched {
         ends.chain(self.0.iter().filter_map(|certificates| certificates.failure()).map(no_start))
     }
 
-    /// Adds their ends to the page of `/metrics`.
+    /// Appends the certificate metrics to a Prometheus page.
     pub(crate) fn render(&self, page: &mut String) {
-        let name = "millrace_certificate_expiry_timestamp_seconds";
-        if !self.is_empty() {
-            let _ = writeln!(page, "# HELP {name} When the certificate in force ends.\n# TYPE {name} gauge");
-        }
-        for of in &self.0 {
-            let _ = writeln!(page, "{name}{{setting=\"{}\"}} {}", of.files().setting, of.validity().until_s);
+        type Get = fn(&dyn Renewed) -> i64;
+        let gauges: [(&str, &str, Get); 3] = [
+            ("start_timestamp_seconds", "Start of the active certificate's validity, in Unix seconds.", |active| {
+                active.validity().from_s
+            }),
+            ("expiry_timestamp_seconds", "End of the active certificate's validity, in Unix seconds.", |active| {
+                active.validity().until_s
+            }),
+            ("reload_failed", "1 while the certificate files on disk cannot be loaded, else 0.", |active| {
+                active.failure().is_some().into()
+            }),
+        ];
+        for (name, help, get) in gauges.into_iter().filter(|_| !self.is_empty()) {
+            let name = format!("millrace_certificate_{name}");
+            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge");
+            for active in &self.0 {
+                let _ = writeln!(page, "{name}{{setting=\"{}\"}} {}", active.files().setting, get(&**active));
+            }
         }
     }
 }

@@ -32,6 +32,7 @@ use crate::peers::certified::Certified;
 use crate::peers::change::Change;
 use crate::peers::clocks::Clocks;
 use crate::peers::compression::PeerCompression;
+use crate::peers::connectivity::Connectivity;
 use crate::peers::identity::{Identity, JoinSecret};
 use crate::peers::lives::Lives;
 use crate::peers::membership::{Mark, Membership, NodeId};
@@ -188,8 +189,10 @@ impl Cluster {
         let (leaders, change, zone) = (Arc::clone(leaders), Arc::clone(&self.change), Arc::clone(&self.zone));
         let (compression, traffic) = (self.compression, Arc::default());
         let (lives, clocks) = (Arc::clone(&self.lives), Arc::new(Clocks::of(membership.nodes.len())));
+        let connectivity = Arc::new(Connectivity::new(membership.ids().filter(|id| *id != me), fronts_count));
         let peers = Peers {
             me,
+            connectivity,
             proof: self.proof.clone(),
             identity,
             membership,

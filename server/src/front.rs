@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use engine::driver::{FrontPort, HostedShard};
+use engine::driver::{FrontPort, HostedShard, Leaders};
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
@@ -21,7 +21,8 @@ use crate::clock::{self, now_ms};
 use crate::cluster::{self, ClusterSeat, PeerDoor};
 use crate::fill::FillWatch;
 use crate::grpc::foreign::Services;
-use crate::health::Health;
+use crate::health::caught_up::CaughtUpCheck;
+use crate::health::{Health, events};
 use crate::host;
 use crate::http::Front;
 use crate::http::catch_up::CatchUpRate;
@@ -138,6 +139,7 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
         },
         scrape,
         health: health.clone(),
+        caught_up: CaughtUpCheck::default(),
         watch: Rc::new(Watch::new(ledger, Arc::clone(&metrics))),
         sessions: Rc::new(Sessions::new(settings.sessions_max, Arc::clone(&metrics))),
         limits: Limits::new(limits, Arc::clone(&metrics)),
@@ -146,6 +148,10 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     let store = front.back.store.clone();
     vital("pump", async move { store.pump().await });
     if let (Some(seat), Some(links)) = (cluster, links) {
+        if is_first {
+            start_monitoring(&front, Arc::clone(&seat.peers.leaders));
+        }
+        vital("gRPC health status", report_grpc_health(Rc::clone(&front), Rc::clone(&services)));
         begin_cluster(&front, seat, links, health, is_first)?;
     }
     let sweeping = Rc::clone(&front);
@@ -207,7 +213,7 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
         if next > front.back.ending.phase() {
             front.enter(next);
             services.wake_all();
-            services.drain().await;
+            services.set_serving(false).await;
         }
     }
     if front.back.ending.phase() == Phase::Closing {
@@ -254,6 +260,27 @@ fn begin_cluster(
     Ok(())
 }
 
+/// Starts the readiness probes and the event log of a cluster node.
+fn start_monitoring(front: &Rc<Front>, leaders: Arc<Leaders>) {
+    let (health, store, router) = (front.health.clone(), front.back.store.clone(), front.back.router.clone());
+    vital("readiness probes", async move { health.readiness.probe_groups(&store, &router).await });
+    let health = front.health.clone();
+    vital("event log", async move { events::log_events(&leaders, &health).await });
+}
+
+/// Keeps the status of the gRPC health service equal to that of `/readyz`.
+async fn report_grpc_health(front: Rc<Front>, services: Rc<Services>) {
+    let mut was_serving = true;
+    loop {
+        let is_serving = front.back.ending.phase() == Phase::Serving && front.health.readiness.check().is_ok();
+        if is_serving != was_serving {
+            services.set_serving(is_serving).await;
+            was_serving = is_serving;
+        }
+        tokio::time::sleep(GRPC_HEALTH_INTERVAL).await;
+    }
+}
+
 /// Wakes the sessions when a token has gone, so that its own end.
 fn watch_tokens(front: &Rc<Front>) {
     let gone = Arc::new(tokio::sync::Notify::new());
@@ -285,5 +312,7 @@ fn vital(name: &'static str, future: impl Future<Output = ()> + 'static) {
 
 /// Connections get this long to end once the port is closed; then they are cut off.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
+/// Time between updates of the gRPC health status.
+const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often sessions are looked at for clients that take nothing, in seconds.
 const SESSIONS_SWEEP_SECS: u32 = 5;

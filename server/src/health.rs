@@ -1,44 +1,77 @@
 //! How a server is, for all its doors.
 
-use std::sync::Arc;
+pub(crate) mod caught_up;
+pub(crate) mod events;
+pub(crate) mod readiness;
 
+use std::fmt::Write as _;
+use std::sync::{Arc, Weak};
+
+use engine::driver::Node;
 use engine::shard::ShardStats;
 
+use self::readiness::Readiness;
 use crate::certificates::Watched;
-use crate::metrics::ShardsShown;
 use crate::trouble::Trouble;
 use crate::{clock, fill};
-
-type ClassesShown = Arc<dyn Fn() -> Vec<(&'static str, ShardStats)> + Send + Sync>;
 
 /// What its shards, its tier and its certificates say.
 #[derive(Clone)]
 pub(crate) struct Health {
-    shards: ShardsShown,
-    classes: ClassesShown,
+    /// Weak, so that a health check in progress does not keep the shards from stopping.
+    node: Weak<Node>,
+    pub(crate) readiness: Arc<Readiness>,
     tier: Arc<Trouble>,
     pub(crate) certificates: Watched,
 }
 
 impl Health {
-    pub(crate) fn new(
-        (shards, classes): (ShardsShown, ClassesShown),
-        tier: Arc<Trouble>,
-        certificates: Watched,
-    ) -> Self {
-        Self { shards, classes, tier, certificates }
+    pub(crate) fn new(node: &Arc<Node>, tier: Arc<Trouble>, certificates: Watched) -> Self {
+        let groups: Vec<_> = node.leaders().map(|leaders| leaders.groups().collect()).unwrap_or_default();
+        Self { node: Arc::downgrade(node), readiness: Arc::new(Readiness::new(groups)), tier, certificates }
     }
 
     /// What the shards say.
     #[must_use]
     pub(crate) fn shards(&self) -> Vec<ShardStats> {
-        (self.shards)()
+        self.node.upgrade().map(|node| node.stats()).unwrap_or_default()
     }
 
     /// The storage classes that this node serves just now.
     #[must_use]
     pub(crate) fn classes(&self) -> Vec<(&'static str, ShardStats)> {
-        (self.classes)()
+        self.node.upgrade().map(|node| node.class_stats()).unwrap_or_default()
+    }
+
+    /// Returns the names of the storage-class shards that this node owns but cannot open.
+    fn unavailable_classes(&self) -> Vec<&'static str> {
+        self.node.upgrade().map(|node| node.unavailable_classes()).unwrap_or_default()
+    }
+
+    /// Returns the number of groups in which this node cannot vote, because it is new or has lost data.
+    fn non_voting_count(&self) -> u64 {
+        let voting_count = self.shards().iter().map(|shard| shard.groups.voting_count).sum();
+        (self.readiness.groups().len() as u64).saturating_sub(voting_count)
+    }
+
+    /// Appends the health metrics to a Prometheus page.
+    pub(crate) fn render(&self, page: &mut String) {
+        readiness::render(page, self.readiness.check().is_ok());
+        let gauges = [
+            (
+                "millrace_groups_non_voting",
+                "Groups in which this node cannot vote until it has caught up.",
+                self.non_voting_count(),
+            ),
+            (
+                "millrace_class_shards_unavailable",
+                "Shards of the Standard and Express storage classes that this node owns but cannot open.",
+                self.unavailable_classes().len() as u64,
+            ),
+        ];
+        for (name, help, value) in gauges {
+            let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
+        }
     }
 
     /// What is wrong with the tier.
@@ -51,6 +84,8 @@ impl Health {
     pub(crate) fn conditions(&self) -> Vec<String> {
         let mut lines = fill::conditions(&self.shards());
         lines.extend(self.tier.lines());
+        let unavailable = self.unavailable_classes().into_iter();
+        lines.extend(unavailable.map(|class| format!("storage class {class} is unavailable: check its buckets")));
         lines.extend(clock::condition());
         lines.extend(self.certificates.conditions());
         lines

@@ -33,6 +33,7 @@ use std::sync::Arc;
 
 use crate::admission::Limits;
 use crate::health::Health;
+use crate::health::caught_up::CaughtUpCheck;
 use crate::metrics::FrontMetrics;
 use crate::phase::Phase;
 use crate::resource::Back;
@@ -52,6 +53,8 @@ pub(crate) struct Front {
     pub(crate) scrape: Arc<dyn Fn() -> String + Send + Sync>,
     /// How the server is.
     pub(crate) health: Health,
+    /// Runs the check behind `/caughtupz`.
+    pub(crate) caught_up: CaughtUpCheck,
     /// Connections and their clocks.
     pub(crate) watch: Rc<Watch>,
     /// Open sessions.

@@ -4,7 +4,6 @@
 //! scrapes reads those of all fronts.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -17,9 +16,6 @@ use crate::limited::{KINDS, Limited, SCOPES};
 use crate::purpose::Purpose;
 use crate::route::ROUTE_NAMES;
 use crate::{log, process, version};
-
-/// What the shards of this node show of themselves.
-pub(crate) type ShardsShown = Arc<dyn Fn() -> Vec<ShardStats> + Send + Sync>;
 
 /// A number that one thread writes and any thread reads.
 #[derive(Debug, Default)]
@@ -180,9 +176,7 @@ pub(crate) fn render(
     recovery_took: Duration,
 ) -> String {
     let mut page = Page(String::with_capacity(16 << 10));
-    page.head("millrace_build_info", "gauge", "Always 1; the labels say what runs.");
-    let labels = format!("{{version=\"{}\",commit=\"{}\"}}", version::VERSION, version::COMMIT);
-    page.line("millrace_build_info", &labels, 1);
+    page.0 += &render_build_info();
     let name = "millrace_log_lines_dropped_total";
     page.head(name, "counter", "Lines of the log that were dropped: they could not be written, or nobody read them.");
     page.line(name, "", log::dropped_total());
@@ -210,6 +204,16 @@ pub(crate) fn render(
     page.fronts(fronts);
     page.limits(fronts);
     page.shards(shards, classes);
+    page.0
+}
+
+/// Returns the metric that names the running version.
+#[must_use]
+pub(crate) fn render_build_info() -> String {
+    let mut page = Page(String::new());
+    page.head("millrace_build_info", "gauge", "Always 1; the labels say what runs.");
+    let labels = format!("{{version=\"{}\",commit=\"{}\"}}", version::VERSION, version::COMMIT);
+    page.line("millrace_build_info", &labels, 1);
     page.0
 }
 

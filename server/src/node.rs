@@ -32,6 +32,7 @@ use crate::router::Router;
 use crate::settings::{DriverChoice, Loaded, Settings, StorageClass};
 use crate::signals::Signals;
 use crate::start::init::InitFile;
+use crate::start::listener::StartupListener;
 use crate::start::ready::{Made, Ready, ToMake, made_unless};
 use crate::start::root::{self, LogRoot};
 use crate::start::root_out::RootOut;
@@ -102,6 +103,16 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     if let Err(why) = plan_faults() {
         return refuse(EXIT_SETTINGS, &why);
     }
+    let (address, listeners) = match bind(*settings.listen, settings.fronts) {
+        Ok(bound) => bound,
+        Err(error) => {
+            return refuse(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
+        }
+    };
+    let startup = match start_startup_listener(&listeners, tls.as_ref(), settings) {
+        Ok(startup) => startup,
+        Err(why) => return refuse(EXIT_SYSTEM, &why),
+    };
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     let trouble = Arc::new(Trouble::default());
     let tier = match Tier::open(settings, &trouble) {
@@ -114,11 +125,13 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     {
         return refuse(EXIT_SYSTEM, &why);
     }
+    startup.set_stage("waiting to join a cluster");
     // Nobody is served before there is a cluster to serve.
     let part = match Part::take(settings, &mut config, trouble.place().as_deref()) {
         Ok(part) => part,
         Err(why) => return refuse(EXIT_SYSTEM, &why),
     };
+    startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
         let claim = match part.claim(&config) {
             Ok(claim) => claim,
@@ -129,12 +142,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
             Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
         }
     }
-    let (address, listeners) = match bind(*settings.listen, settings.fronts) {
-        Ok(bound) => bound,
-        Err(error) => {
-            return refuse(EXIT_ADDRESS, &format!("cannot listen on {}: {error}", settings.listen));
-        }
-    };
+    startup.set_stage("recovering the log");
     let begun = Instant::now();
     let node = match start(config, part.cluster.as_ref()) {
         Ok(node) => Arc::new(node),
@@ -161,8 +169,9 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         node.tokens().need_news();
     }
     let gate = Gate::new(node.tokens(), settings.requires_tokens(), root);
-    let (ready, prepared) =
-        Ready::of_fronts(listeners.len(), ToMake { init, root_out, root_leftover: RootOut::leftover(settings) });
+    startup.set_stage("storing the root token and applying the init file, which needs a quorum in a cluster");
+    let to_make = ToMake { init, root_out, root_leftover: RootOut::leftover(settings) };
+    let (ready, prepared) = Ready::of_fronts(listeners.len(), to_make, startup);
     let doors = Doors {
         gate: &gate,
         keeper: &keeper,
@@ -213,6 +222,17 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         return refuse(EXIT_SYSTEM, &format!("cannot begin again: {}", process::begin_again()));
     }
     if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Starts the server that responds to health checks until the workers take over.
+fn start_startup_listener(
+    listeners: &[std::net::TcpListener],
+    tls: Option<&Tls>,
+    settings: &Settings,
+) -> Result<StartupListener, String> {
+    let acceptor = Tls::self_signed_for_startup(settings)?.or_else(|| tls.map(Tls::acceptor));
+    StartupListener::start(listeners, acceptor, settings)
+        .map_err(|error| format!("cannot serve health checks during startup: {error}"))
 }
 
 /// What the settings name, read and found to be good.
@@ -449,29 +469,22 @@ fn start_fronts(
     };
     let traffic: Vec<Arc<Traffic>> = seats.iter().map(|seat| Arc::clone(&seat.peers.traffic)).collect();
     let peers = seats.first().map(|seat| seat.peers.clone());
+    let health = Health::new(node, Arc::clone(&doors.trouble), doors.certificates.clone());
     let scrape: Arc<dyn Fn() -> String + Send + Sync> = {
-        // Weak, so that a page that is being made does not keep the shards.
-        let (node, metrics, certificates) = (Arc::downgrade(node), metrics.clone(), doors.certificates.clone());
+        let (health, metrics) = (health.clone(), metrics.clone());
         Arc::new(move || {
             let fronts: Vec<&FrontMetrics> = metrics.iter().map(|m| &**m).collect();
-            let node = node.upgrade();
-            let shards = node.as_ref().map(|node| node.stats()).unwrap_or_default();
-            let classes = node.as_ref().map(|node| node.class_stats()).unwrap_or_default();
-            let mut page = metrics::render(&fronts, (&shards, &classes), recovery_took);
+            let mut page = metrics::render(&fronts, (&health.shards(), &health.classes()), recovery_took);
+            health.render(&mut page);
             traffic::render(&mut page, &traffic);
-            certificates.render(&mut page);
+            health.certificates.render(&mut page);
             if let Some(peers) = &peers {
                 peers.clocks.render(&mut page);
+                peers.connectivity.render(&mut page);
                 page += &metrics::render_replication(&peers.leaders.shown());
             }
             page
         })
-    };
-    let health = {
-        let (of_shards, of_classes) = (Arc::downgrade(node), Arc::downgrade(node));
-        let shards = Arc::new(move || of_shards.upgrade().map(|node| node.stats()).unwrap_or_default());
-        let classes = Arc::new(move || of_classes.upgrade().map(|node| node.class_stats()).unwrap_or_default());
-        Health::new((shards, classes), Arc::clone(&doors.trouble), doors.certificates.clone())
     };
     let limits = admission::Shared::new([&settings.token_limits, &settings.basin_limits, &settings.stream_limits]);
     let mut seats = seats.into_iter();

@@ -77,6 +77,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Health => &["/health", "/ping"],
         Route::Live => &["/livez"],
         Route::Ready => &["/readyz"],
+        Route::CaughtUp => &["/caughtupz"],
         Route::Scrape => &["/metrics"],
         Route::OpenApi => &["/openapi.json"],
         Route::Basins => &["/v1/basins"],
@@ -121,6 +122,7 @@ fn describe(route: &Route<'_>, method: &Method) -> Operation {
         Route::Health => server::health(),
         Route::Live => server::live(),
         Route::Ready => server::ready(),
+        Route::CaughtUp => server::caught_up(),
         Route::Scrape => server::scrape(),
         Route::OpenApi => server::openapi(),
         Route::Basins => control::basins(method),
@@ -142,7 +144,7 @@ fn describe(route: &Route<'_>, method: &Method) -> Operation {
 
 /// Nothing, or a token with one of these sets of operations.
 fn security(route: &Route<'_>, method: &Method) -> Value {
-    if matches!(route, Route::About | Route::Health | Route::Live | Route::Ready | Route::OpenApi) {
+    if matches!(route, Route::About | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
         return json!([]);
     }
     let mut ways = vec![json!({})];
@@ -160,8 +162,9 @@ fn security(route: &Route<'_>, method: &Method) -> Value {
 const ABOUT: &str = "Streams are ordered, append-only sequences of records; basins group them. An append is answered once it is \
     durable.\n\nUnits: timestamps of records are milliseconds since the Unix epoch, ages and waits seconds, sizes metered bytes \
     (the bytes of body and headers, 8 for a record and 2 for a header). Numbers are unsigned 64-bit integers unless they say \
-    otherwise; JavaScript keeps them exact below 2^53.\n\nKeys of JSON bodies and parameters that are not known are ignored, but \
-    for leases. Bodies may be sent with `content-encoding: gzip` or `zstd`. HEAD is answered wherever GET is, with the same \
+    otherwise; JavaScript keeps them exact below 2^53.\n\nRequests that issue a token or configure a basin or stream reject \
+    unknown JSON fields unless they are null. Lease requests reject all unknown fields. Other unknown fields and parameters \
+    are ignored. Bodies may be sent with `content-encoding: gzip` or `zstd`. HEAD is answered wherever GET is, with the same \
     headers and no body. Every error is JSON, whatever was asked for. Paths and methods that are not here answer 404 `not_found` \
     and 405 `method_not_allowed`. On every path a request without a host, or with two, is answered 400 `bad_header`; and while the \
     server asks for no access tokens, one of a web page from elsewhere 403 `permission_denied`. After a status of 5xx, 408 or no answer \

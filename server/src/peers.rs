@@ -9,6 +9,7 @@ pub(crate) mod change;
 pub(crate) mod channel;
 pub(crate) mod clocks;
 pub(crate) mod compression;
+pub(crate) mod connectivity;
 pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod identity;
@@ -32,6 +33,7 @@ use self::change::Change;
 use self::channel::Channel;
 use self::clocks::Clocks;
 use self::compression::PeerCompression;
+use self::connectivity::Connectivity;
 use self::identity::Identity;
 pub(crate) use self::link::Links;
 use self::lives::{Life, Lives, Met};
@@ -51,6 +53,8 @@ pub(crate) struct Peers {
     pub(crate) change: Arc<Change>,
     pub(crate) lives: Arc<Lives>,
     pub(crate) clocks: Arc<Clocks>,
+    /// State of the outgoing connections of all workers.
+    pub(crate) connectivity: Arc<Connectivity>,
     /// See [`identity::JoinSecret::proof`].
     pub(crate) proof: Option<String>,
     /// Empty when nobody has said.

@@ -18,6 +18,8 @@ pub(crate) enum Route<'a> {
     Live,
     /// `/readyz`
     Ready,
+    /// `/caughtupz`
+    CaughtUp,
     /// `/metrics`
     Scrape,
     /// `/openapi.json`
@@ -51,7 +53,7 @@ pub(crate) enum Route<'a> {
 }
 
 /// The routes as the metrics name them, the one for unknown paths among them. Records are told apart by method and kind.
-pub(crate) const ROUTE_NAMES: [&str; 23] = [
+pub(crate) const ROUTE_NAMES: [&str; 24] = [
     "health",
     "metrics",
     "basins",
@@ -75,6 +77,7 @@ pub(crate) const ROUTE_NAMES: [&str; 23] = [
     "about",
     "livez",
     "readyz",
+    "caughtupz",
 ];
 
 /// Row of the metrics for an append session.
@@ -95,6 +98,7 @@ impl<'a> Route<'a> {
             "/health" | "/ping" => return Some(Self::Health),
             "/livez" => return Some(Self::Live),
             "/readyz" => return Some(Self::Ready),
+            "/caughtupz" => return Some(Self::CaughtUp),
             "/metrics" => return Some(Self::Scrape),
             "/openapi.json" => return Some(Self::OpenApi),
             _ => {}
@@ -127,7 +131,9 @@ impl<'a> Route<'a> {
     #[must_use]
     pub(crate) const fn allow(&self) -> &'static str {
         match self {
-            Self::About | Self::Health | Self::Live | Self::Ready | Self::Scrape | Self::OpenApi => "GET",
+            Self::About | Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Scrape | Self::OpenApi => {
+                "GET"
+            }
             Self::Tail(_) | Self::Usage(..) | Self::Locations => "GET",
             Self::Basins | Self::Streams | Self::Records(_) | Self::AccessTokens => "GET, POST",
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
@@ -157,7 +163,8 @@ impl<'a> Route<'a> {
             Self::About => Route::Health,
             Self::Health => Route::Live,
             Self::Live => Route::Ready,
-            Self::Ready => Route::Scrape,
+            Self::Ready => Route::CaughtUp,
+            Self::CaughtUp => Route::Scrape,
             Self::Scrape => Route::OpenApi,
             Self::OpenApi => Route::Basins,
             Self::Basins => Route::Basin("{basin}"),
@@ -202,6 +209,7 @@ impl<'a> Route<'a> {
             Self::About => 20,
             Self::Live => 21,
             Self::Ready => 22,
+            Self::CaughtUp => 23,
         }
     }
 }

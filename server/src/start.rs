@@ -2,6 +2,7 @@
 //! behind it; the others wait.
 
 pub(crate) mod init;
+pub(crate) mod listener;
 pub(crate) mod ready;
 pub(crate) mod root;
 pub(crate) mod root_out;

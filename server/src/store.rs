@@ -187,12 +187,6 @@ impl Store {
         GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
     }
 
-    /// Groups that nobody leads, as far as this node has heard.
-    #[must_use]
-    pub(crate) fn leaderless_count(&self) -> usize {
-        self.0.links.as_ref().map_or(0, |links| links.asks.leaderless_count())
-    }
-
     #[expect(clippy::result_large_err, reason = "the refused op goes back whole, for another try without a copy")]
     fn send(&self, shard: ShardId, op: Op) -> Result<Pending, Op> {
         match self.0.links.as_ref().and_then(|links| Some((links, links.asks.way(&op)?))) {

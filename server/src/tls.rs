@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{CipherSuite, ServerConfig};
 
@@ -44,6 +45,30 @@ impl Tls {
         }
         let (cert, key) = self_signed(settings)?;
         Self::of(Files { setting: "tls-self", cert, key, ca: named(&settings.tls_client_ca) }).map(Some)
+    }
+
+    /// Returns the acceptor for the startup server if `tls-self` is set.
+    ///
+    /// On the first start there is no data directory to store a certificate in yet, so a temporary one is used.
+    ///
+    /// # Errors
+    /// If the certificate cannot be read or generated. The text is for the operator.
+    pub(crate) fn self_signed_for_startup(settings: &Settings) -> Result<Option<TlsAcceptor>, String> {
+        if !settings.tls_self {
+            return Ok(None);
+        }
+        let (cert, key) = self_signed_paths(settings);
+        let files = Files { setting: "tls-self", cert, key, ca: named(&settings.tls_client_ca) };
+        if files.cert.exists() && files.key.exists() {
+            return Ok(Some(Self::of(files)?.acceptor()));
+        }
+        let generated = generate(settings)?;
+        let contents = Contents {
+            chain: vec![generated.cert.der().clone()],
+            key: PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into(),
+            roots: files.ca.as_deref().map(roots).transpose()?,
+        };
+        Ok(Some(Arc::new(config(&files, contents)?).into()))
     }
 
     fn of(files: Files) -> Result<Self, String> {
@@ -103,20 +128,28 @@ fn config(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Ser
 
 /// The server's own certificate; made when there is none yet, so that clients may keep their trust over restarts.
 fn self_signed(settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
-    let (cert, key) = (settings.data.join("tls-self.crt"), settings.data.join("tls-self.key"));
+    let (cert, key) = self_signed_paths(settings);
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
+    let made = generate(settings)?;
+    for (path, text) in [(&key, made.signing_key.serialize_pem()), (&cert, made.cert.pem())] {
+        write_private(path, &text).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
+    }
+    Ok((cert, key))
+}
+
+fn self_signed_paths(settings: &Settings) -> (PathBuf, PathBuf) {
+    (settings.data.join("tls-self.crt"), settings.data.join("tls-self.key"))
+}
+
+fn generate(settings: &Settings) -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, String> {
     let mut names = ["localhost", "*.localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
     let address = settings.listen.ip();
     if !address.is_unspecified() && !address.is_loopback() {
         names.push(address.to_string());
     }
-    let made = rcgen::generate_simple_self_signed(names).map_err(|e| format!("cannot make a certificate: {e}"))?;
-    for (path, text) in [(&key, made.signing_key.serialize_pem()), (&cert, made.cert.pem())] {
-        write_private(path, &text).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
-    }
-    Ok((cert, key))
+    rcgen::generate_simple_self_signed(names).map_err(|e| format!("cannot make a certificate: {e}"))
 }
 
 /// Only this user may read it.

@@ -84,7 +84,7 @@ def test_the_root_says_who_this_is(target):
 
 
 def test_live_and_ready_stand_beside_health(target):
-    for path in ("/health", "/livez", "/readyz"):
+    for path in ("/health", "/livez", "/readyz", "/caughtupz"):
         answer = raw_http.request(target, "GET", path)
         assert (answer.status, answer.body) == (200, b"OK"), path
 

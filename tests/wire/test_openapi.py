@@ -45,7 +45,7 @@ def test_the_document_is_compressed_for_those_who_ask(target, document):
 
 def call_the_server_itself(account):
     raw_http.request(account.target, "GET", "/", {"accept": "application/json"})
-    for path in ("/", "/health", "/ping", "/livez", "/readyz", "/metrics", "/openapi.json"):
+    for path in ("/", "/health", "/ping", "/livez", "/readyz", "/caughtupz", "/metrics", "/openapi.json"):
         assert raw_http.request(account.target, "GET", path).status == 200
 
 

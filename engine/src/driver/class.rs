@@ -336,7 +336,10 @@ impl Owner {
             // Its timer rings each second, so they get no older than that.
             State::Open(_) if !is_draining && now.mono_us < self.shown_us + SHOW_US => return,
             State::Open(life) => life.stats(),
-            State::Closed { .. } | State::Opening(_) | State::Unused => ShardStats::default(),
+            State::Closed { .. } | State::Opening(_) => {
+                ShardStats { is_class_unavailable: self.term.is_some() && self.told_us.is_some(), ..Default::default() }
+            }
+            State::Unused => ShardStats::default(),
         };
         self.shown_us = now.mono_us;
         self.room.seat.board().show(stats, is_draining && self.term.is_none());

@@ -107,6 +107,7 @@ impl Clerk {
             | Op::IssueToken { .. }
             | Op::RevokeToken { .. }
             | Op::AppliedIndex { .. }
+            | Op::Probe { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
             | Op::OfClass { .. }

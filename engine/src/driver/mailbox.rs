@@ -267,6 +267,7 @@ impl FrontPort {
             | Op::IssueToken { .. }
             | Op::RevokeToken { .. }
             | Op::AppliedIndex { .. }
+            | Op::Probe { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
             | Op::Recall { .. }

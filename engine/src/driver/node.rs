@@ -214,6 +214,14 @@ impl Node {
         self.shared.routes.classes().iter().filter_map(of).filter(|(_, stats)| stats.has_tier).collect()
     }
 
+    /// Returns the names of the storage-class shards that this node owns but cannot open.
+    #[must_use]
+    pub fn unavailable_classes(&self) -> Vec<&'static str> {
+        let is_unavailable = |shard: ShardId| self.shared.boards[usize::from(shard.0)].stats().is_class_unavailable;
+        let classes = self.shared.routes.classes().iter().filter(|(_, shard)| is_unavailable(*shard));
+        classes.filter_map(|(group, _)| group.class_name()).collect()
+    }
+
     /// Tells the shards to refuse new appends and waits until all that was accepted is durable and answered; false when
     /// that takes longer than `patience`. Fronts go on taking answers meanwhile.
     #[must_use]

@@ -177,6 +177,14 @@ pub enum Op {
         /// Which.
         group: GroupId,
     },
+    /// Readiness probe. The leader replies `Reply::Applied` with its commit index if the group can commit new entries.
+    /// Otherwise the reply is `Unavailable::NotLeading`. The probe writes nothing and does not count as client load.
+    Probe {
+        /// The group to check.
+        group: GroupId,
+        /// If true, the probe also fails unless the leader has recently received a message from every replica.
+        needs_all: bool,
+    },
     /// Answered by `Reply::Done` once this node has applied an entry of a group, whoever leads.
     AwaitApplied {
         /// Which.
@@ -260,6 +268,7 @@ macro_rules! target_of {
             | Op::IssueToken { .. }
             | Op::RevokeToken { .. }
             | Op::AppliedIndex { .. }
+            | Op::Probe { .. }
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
             | Op::Recall { .. }
@@ -302,7 +311,7 @@ impl Op {
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
             | Self::RevokeToken { .. } => Some(GroupId::METADATA),
-            Self::AppliedIndex { group } | Self::OfClass { group, .. } => Some(*group),
+            Self::AppliedIndex { group } | Self::Probe { group, .. } | Self::OfClass { group, .. } => Some(*group),
             Self::EndSession(_)
             | Self::CancelFollow(_)
             | Self::ListStreams { .. }
@@ -327,6 +336,7 @@ impl Op {
             | Self::ListStreams { .. }
             | Self::MeterStorage(_)
             | Self::AppliedIndex { .. }
+            | Self::Probe { .. }
             | Self::AwaitApplied { .. }
             | Self::Lead(_)
             | Self::Recall { .. }

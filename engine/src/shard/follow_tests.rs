@@ -129,6 +129,46 @@ fn said(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     said.next().expect("it was said")
 }
 
+fn passes_probe(rig: &mut Rig) -> bool {
+    let token = rig.send(Op::Probe { group: GroupId::METADATA, needs_all: false });
+    matches!(rig.replies.remove(&token).expect("a probe is never held"), Reply::Applied(_))
+}
+
+/// Lets time pass at the leader while `follower` responds to heartbeats and acknowledges no entry.
+fn respond_only_to_heartbeats(leader: &mut Rig, follower: ReplicaId, ms: u64) {
+    for _ in 0..ms / 100 {
+        leader.pass(100);
+        for (to, group, message, _) in std::mem::take(&mut leader.to_peers) {
+            if let PeerMessage::Consensus(Message { kind: MessageKind::Beat, term, .. }) = message
+                && to == follower
+            {
+                let message = PeerMessage::Consensus(Message::new(MessageKind::Heard, term));
+                leader.step(Event::Peer { from: follower, group, message, frames: bytes::Bytes::new() });
+            }
+        }
+    }
+    assert!(leader.shard.replicas().all(|replica| replica.serves), "heartbeat responses keep it the leader");
+}
+
+#[test]
+fn probe_fails_while_the_only_reachable_follower_lacks_committed_entries() {
+    let Pair([leader, follower]) = &mut Pair::new();
+    assert!(passes_probe(leader) && !passes_probe(follower));
+    respond_only_to_heartbeats(leader, ReplicaId(3), 1000);
+    assert!(!passes_probe(leader));
+}
+
+#[test]
+fn probe_fails_once_an_entry_stays_uncommitted() {
+    let Pair([leader, _]) = &mut Pair::new();
+    leader.send(Op::DeleteBasin { basin: basin() });
+    leader.settle();
+    respond_only_to_heartbeats(leader, ReplicaId(2), 1000);
+    assert!(passes_probe(leader), "a short delay is ordinary replication lag");
+    respond_only_to_heartbeats(leader, ReplicaId(2), 2000);
+    assert!(!passes_probe(leader));
+}
+
 #[test]
 fn a_group_moves_only_to_a_node_that_is_there_or_stays() {
     let Pair([leader, _]) = &mut Pair::new();

@@ -57,6 +57,7 @@ impl StepKind {
                 | Op::CancelFollow(_)
                 | Op::CheckTail { .. }
                 | Op::AppliedIndex { .. }
+                | Op::Probe { .. }
                 | Op::AwaitApplied { .. }
                 | Op::Lead(_)
                 | Op::Recall { .. } => Self::Read,

@@ -11,9 +11,16 @@ pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operat
     use Operation::*;
     match (route, method) {
         // These need a token only where the settings say so.
-        (Route::About | Route::Health | Route::Live | Route::Ready | Route::Scrape | Route::OpenApi, _) => {
-            &[AccountMetrics]
-        }
+        (
+            Route::About
+            | Route::Health
+            | Route::Live
+            | Route::Ready
+            | Route::CaughtUp
+            | Route::Scrape
+            | Route::OpenApi,
+            _,
+        ) => &[AccountMetrics],
         (Route::Basins, &Method::GET) => &[ListBasins],
         (Route::Basins, _) => &[CreateBasin],
         (Route::Basin(_), &Method::GET) => &[GetBasinConfig],

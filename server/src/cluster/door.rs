@@ -250,6 +250,8 @@ impl PeerDoor {
             lag_entries: self.lag_entries(),
             is_resting: self.health.shards().iter().any(|shard| shard.groups.is_resting),
             conditions: self.health.conditions(),
+            not_ready: self.health.readiness.check().err().map(|why| why.to_string()),
+            unreachable: self.peers.connectivity.unreachable(),
             tier: self.health.tier().place(),
             led: shown.iter().flat_map(|shard| &shard.led).map(Led::from).collect(),
             copied: shown.iter().filter_map(|shard| Some(shard.copied?.0)).collect(),

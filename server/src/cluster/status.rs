@@ -96,7 +96,9 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
     let is_settled = abouts().flat_map(|about| &about.led).all(keeps_up)
         && abouts().all(|about| about.mute_count == 0 && about.lag_entries.map_or(up < nodes, |lag| lag <= LAG_TOLD));
     let difference = difference(abouts());
-    let has_conditions = difference.is_some() || seen.iter().any(|node| !node.conditions().is_empty());
+    let faults = faults(&seen, agreed.len() == groups);
+    let has_conditions =
+        difference.is_some() || !faults.is_empty() || seen.iter().any(|node| !node.conditions().is_empty());
     let verdict = match (up == nodes, agreed.len() == groups) {
         _ if seen.iter().any(|node| node.refusal.is_some()) => "a node cannot be asked, and may well serve".to_owned(),
         _ if 2 * strays.len() > nodes => {
@@ -109,6 +111,10 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
                 "node {strays} is part of another cluster: let a new one take its place (`millrace cluster replace`)"
             )
         }
+        (_, true) if abouts().all(|about| about.not_ready.is_some()) => {
+            "UNAVAILABLE: every group has a leader, but no node is ready".to_owned()
+        }
+        (true, true) if !broken_links(&seen).is_empty() => "DEGRADED: a link between nodes is broken".to_owned(),
         (true, true) if is_settled && has_conditions => "serves, and somebody should look at this".to_owned(),
         (true, true) if is_settled => "all is well".to_owned(),
         (true, true) => match membership.nodes.iter().find(|node| node.is_learner) {
@@ -139,6 +145,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
         json(&membership, &seen, &agreed, (groups, &listed), &verdict)
     } else {
         let mut text = table(&membership, &seen, &agreed, &listed, &verdict);
+        text.extend(faults.iter().map(|fault| format!("\n- {fault}")));
         // A node says so itself once it has found out.
         if let Some(found) = difference.filter(|found| !text.contains(&found.text)) {
             let _ = write!(text, "\n- {}", found.text);
@@ -146,6 +153,23 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
         text
     };
     Ok((text, is_well))
+}
+
+/// Returns each pair of running nodes in which the first cannot connect to the second.
+fn broken_links(seen: &[Seen<'_>]) -> Vec<(NodeId, NodeId)> {
+    let running = || seen.iter().filter_map(|node| node.about.as_ref());
+    let links = running().flat_map(|from| from.unreachable.iter().map(move |to| (from.id, *to)));
+    links.filter(|(_, to)| running().any(|about| about.id == *to)).collect()
+}
+
+/// Returns a line for each broken link and for each node that is not ready although every group has a leader.
+fn faults(seen: &[Seen<'_>], has_all_leaders: bool) -> Vec<String> {
+    let links = broken_links(seen).into_iter();
+    let links = links.map(|(from, to)| format!("broken link: node {from} cannot connect to node {to}"));
+    let running = seen.iter().filter_map(|node| node.about.as_ref()).filter(|_| has_all_leaders);
+    let not_ready =
+        running.filter_map(|node| Some(format!("node {} is not ready: {}", node.id, node.not_ready.as_ref()?)));
+    links.chain(not_ready).collect()
 }
 
 /// The groups that are asked for.
@@ -239,6 +263,8 @@ fn json(
             "lag_entries": about.as_ref().and_then(|about| about.lag_entries),
             "is_drained": about.as_ref().map(|about| about.is_resting),
             "version": about.as_ref().map(|about| &about.version),
+            "not_ready": about.as_ref().and_then(|about| about.not_ready.as_ref()),
+            "unreachable": about.as_ref().map(|about| &about.unreachable),
             "conditions": about.as_ref().map(|about| &about.conditions),
             "leads": leaders.iter().filter(|(_, leader)| **leader == member.id).map(|(group, _)| group).collect::<Vec<_>>(),
         })

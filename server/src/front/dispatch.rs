@@ -149,9 +149,15 @@ async fn route(front: &Rc<Front>, connection: &Rc<Connection>, parts: &Parts, bo
     }
     let is_draining = front.back.ending.phase() > Phase::Serving;
     let answered = match route {
-        Route::About | Route::Health | Route::Live | Route::Ready | Route::Scrape | Route::OpenApi => {
+        Route::About
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Scrape
+        | Route::OpenApi => {
             refuse(body);
-            of_itself(front, connection, parts, &route).map(|answer| (None, answer))
+            Box::pin(of_itself(front, connection, parts, &route)).await.map(|answer| (None, answer))
         }
         _ if is_draining => {
             refuse(body);
@@ -237,7 +243,13 @@ async fn served(
         | Route::DefaultLocation => {
             control(front, connection, parts, body, route, named, access).await.map(|answer| (None, answer))
         }
-        Route::About | Route::Health | Route::Live | Route::Ready | Route::Scrape | Route::OpenApi => {
+        Route::About
+        | Route::Health
+        | Route::Live
+        | Route::Ready
+        | Route::CaughtUp
+        | Route::Scrape
+        | Route::OpenApi => {
             unreachable!("these are no routes of /v1")
         }
     }
@@ -280,6 +292,7 @@ fn named(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<Named, Api
         | Route::Health
         | Route::Live
         | Route::Ready
+        | Route::CaughtUp
         | Route::Scrape
         | Route::OpenApi => Named::default(),
     };
@@ -304,22 +317,30 @@ fn in_basin(
 }
 
 /// Serves what the server says of itself.
-fn of_itself(front: &Front, connection: &Connection, parts: &Parts, route: &Route<'_>) -> Result<Answer, ApiError> {
+async fn of_itself(
+    front: &Front,
+    connection: &Connection,
+    parts: &Parts,
+    route: &Route<'_>,
+) -> Result<Answer, ApiError> {
     let text = |body: String| answer::full(StatusCode::OK, "text/plain", body);
+    let unavailable = |body: String| answer::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
     Ok(match route {
         Route::About => about::answer(header(&parts.headers, ACCEPT)),
-        Route::Health | Route::Ready if front.back.ending.phase() > Phase::Serving => {
-            answer::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", "the server is draining\n")
-        }
-        Route::Health | Route::Ready if front.back.store.leaderless_count() > 0 => {
-            let count = front.back.store.leaderless_count();
-            let why = format!("{count} groups have no leader that this node knows of\n");
-            answer::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", why)
+        Route::Health | Route::Ready | Route::CaughtUp if front.back.ending.phase() > Phase::Serving => {
+            unavailable("the server is draining\n".to_owned())
         }
         Route::Health | Route::Ready => {
-            let lines = front.health.conditions().into_iter().map(|line| format!("\n{line}"));
-            text("OK".to_owned() + &lines.collect::<String>())
+            let conditions: String = front.health.conditions().into_iter().map(|line| format!("\n{line}")).collect();
+            match front.health.readiness.check() {
+                Ok(()) => text(format!("OK{conditions}")),
+                Err(why) => unavailable(format!("{why}{conditions}\n")),
+            }
         }
+        Route::CaughtUp => match front.caught_up.check(&front.back.store, &front.back.router, &front.health).await {
+            Ok(()) => text("OK".to_owned()),
+            Err(why) => unavailable(format!("{why}\n")),
+        },
         Route::Live => text("OK".to_owned()),
         Route::Scrape => {
             if !front.open_metrics {
@@ -428,6 +449,7 @@ async fn control(
         | Route::Health
         | Route::Live
         | Route::Ready
+        | Route::CaughtUp
         | Route::Scrape
         | Route::OpenApi
         | Route::Records(_)

@@ -72,9 +72,9 @@ impl Services {
         Ok(services)
     }
 
-    /// Tells those who watch the health that the front is on its way out.
-    pub(crate) async fn drain(&self) {
-        self.report(ServingStatus::NotServing).await;
+    /// Sets the status that the health service reports to its clients.
+    pub(crate) async fn set_serving(&self, is_serving: bool) {
+        self.report(if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
     }
 
     /// Wakes the calls that are open.

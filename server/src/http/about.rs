@@ -24,7 +24,7 @@ pub(crate) fn answer(accept: Option<&str>) -> Answer {
              API             /v1, described at /openapi.json; gRPC on the same port\n\
              S2's own pages  {API_DOCUMENTATION}\n\
              Documentation   {DOCUMENTATION}\n\
-             State           /health, /livez, /readyz, /metrics\n"
+             State           /health, /livez, /readyz, /caughtupz, /metrics\n"
         );
         answer::full(StatusCode::OK, "text/plain", about)
     };

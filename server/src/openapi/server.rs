@@ -33,20 +33,29 @@ pub(super) fn health() -> Operation {
 }
 
 pub(super) fn live() -> Operation {
-    let about = "Answers as long as the process does, while it stops as well: who gets no answer may restart it.";
+    let about = "Liveness check. Succeeds from the start of the process, including recovery, the wait for a cluster, and \
+        shutdown.";
     Operation::outside(HEALTH, "livez", "Whether it lives", about).answers_with(200, plain("It lives: `OK`."))
 }
 
 pub(super) fn ready() -> Operation {
-    let about =
-        "For whoever decides where requests go. A full log does not make it unready: reads and trims are served.";
+    let about = "Readiness check for load balancers. Succeeds while requests for Native streams succeed through this \
+        node. A full log, a bucket outage or a leadership transfer does not fail it.";
     Operation::outside(HEALTH, "readyz", "Whether it takes requests", about)
         .answers_with(200, plain(WELL))
         .answers_with(503, plain(NOT_SERVING))
 }
 
-const NOT_SERVING: &str =
-    "It is stopping: new requests are refused. Or it is a node of a cluster that knows no leader for some streams.";
+pub(super) fn caught_up() -> Operation {
+    let about = "Check for rolling restarts. Succeeds if this node is ready and votes in every group, and every node has \
+        applied all committed entries. It fails on all nodes while one is down, so load balancers must not use it.";
+    Operation::outside(HEALTH, "caughtupz", "Check that the next node may be stopped", about)
+        .answers_with(200, plain("All replicas are caught up: `OK`."))
+        .answers_with(503, plain("Do not stop another node yet. The body gives the reason."))
+}
+
+const NOT_SERVING: &str = "The node is starting or stopping, or some group has had no reachable leader that can commit \
+    for 3 seconds. The body gives the reason.";
 const WELL: &str =
     "It serves: `OK`, and behind it a line for each thing that somebody should look at, such as a log that is full.";
 

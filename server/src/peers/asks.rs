@@ -16,6 +16,7 @@ use model::{Failure, GroupId, Unavailable};
 use replication::ReplicaId;
 use tokio::sync::Notify;
 
+use super::handshake::Protocols;
 use super::outbox::Outbox;
 
 /// Those of one front.
@@ -109,15 +110,16 @@ impl Asks {
         leader()
     }
 
-    /// Groups that nobody leads, as far as this node has heard.
-    pub(crate) fn leaderless_count(&self) -> usize {
-        self.leaders.groups().filter(|group| self.leaders.of(*group).is_none()).count()
-    }
-
     /// Sends a request. `token` comes back with the answer.
     pub(crate) fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> Sent {
         let line = self.lines.get(&to).filter(|line| line.is_up());
         let Some(line) = line else { return Sent::Answered(Reply::Failed(Unavailable::NotLeading.into())) };
+        if let Op::Probe { group, .. } = op
+            && line.protocol.get() < Protocols::PROBE
+        {
+            // An older leader cannot report its commit quorum. A ReadIndex request is the closest check it supports.
+            op = Op::AppliedIndex { group };
+        }
         let group = op.group();
         if let Some(lacking) = group.filter(|group| line.lacks(*group)) {
             return Sent::Answered(Reply::Failed(Elsewhere::Unclaimed(lacking).into()));

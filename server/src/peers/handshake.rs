@@ -75,6 +75,8 @@ impl Protocols {
     pub(crate) const CLASSES: u16 = 6;
     /// The first with [`engine::wire::Terse`].
     pub(crate) const TERSE: u16 = 5;
+    /// The first version with [`engine::event::Op::Probe`].
+    pub(crate) const PROBE: u16 = 7;
 
     /// The latest that both speak.
     #[must_use]
@@ -140,6 +142,12 @@ pub(crate) struct About {
     /// What somebody should look at there.
     #[serde(default)]
     pub(crate) conditions: Vec<String>,
+    /// The reason why `/readyz` fails on this node, if it does.
+    #[serde(default)]
+    pub(crate) not_ready: Option<String>,
+    /// Peers to which this node has no working connection.
+    #[serde(default)]
+    pub(crate) unreachable: Vec<NodeId>,
     /// The name of the place where its tier is; empty when it has none, and none while it does not know.
     #[serde(default)]
     pub(crate) tier: Option<String>,
@@ -190,6 +198,8 @@ impl About {
             lag_entries: None,
             is_resting: false,
             conditions: Vec::new(),
+            not_ready: None,
+            unreachable: Vec::new(),
             tier: None,
             led: Vec::new(),
             copied: Vec::new(),

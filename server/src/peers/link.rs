@@ -113,9 +113,12 @@ impl Links {
                     (pause, told) = (PAUSE_MIN, None);
                     line.connected(true);
                     line.class_shards.set(Some(class_shards));
+                    line.protocol.set(protocol);
+                    self.peers.connectivity.opened(to);
                     let terse = (lane == Lane::Mail && protocol >= Protocols::TERSE).then(Terse::default);
                     let ended = carry(stream, protocol, line, terse, &heard).await;
                     line.connected(false);
+                    self.peers.connectivity.closed(to);
                     lost();
                     ended
                 }

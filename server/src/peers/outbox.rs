@@ -22,6 +22,8 @@ pub(crate) struct Outbox {
     is_up: Cell<bool>,
     /// Shards of each storage class that the other end has, when it has said so.
     pub(crate) class_shards: Cell<Option<u8>>,
+    /// Protocol version of the latest connection; 0 before the first.
+    pub(crate) protocol: Cell<u16>,
     came: Notify,
     left: Notify,
 }
@@ -38,6 +40,7 @@ impl Outbox {
             bytes: Cell::new(0),
             is_up: Cell::new(false),
             class_shards: Cell::new(None),
+            protocol: Cell::new(0),
             came,
             left,
         }

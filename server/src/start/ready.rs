@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::init::{Applied, InitFile};
+use super::listener::StartupListener;
 use super::root::{self, LogRoot};
 use super::root_out::RootOut;
 use crate::access::{Access, Gate};
@@ -29,7 +30,7 @@ pub(crate) type Prepared = Result<Made, String>;
 /// A front's part in it.
 pub(crate) enum Ready {
     /// Prepares.
-    First(watch::Sender<bool>, mpsc::Sender<Prepared>, ToMake),
+    First(watch::Sender<bool>, mpsc::Sender<Prepared>, ToMake, StartupListener),
     /// Waits.
     Other(watch::Receiver<bool>),
 }
@@ -47,11 +48,15 @@ pub(crate) struct ToMake {
 impl Ready {
     /// The parts of so many fronts, and the end that the main thread listens to.
     #[must_use]
-    pub(crate) fn of_fronts(count: usize, to_make: ToMake) -> (Vec<Self>, mpsc::Receiver<Prepared>) {
+    pub(crate) fn of_fronts(
+        count: usize,
+        to_make: ToMake,
+        startup: StartupListener,
+    ) -> (Vec<Self>, mpsc::Receiver<Prepared>) {
         let (ready, others) = watch::channel(false);
         let (prepared, told) = mpsc::channel();
         let others = (1..count).map(|_| Self::Other(others.clone()));
-        (std::iter::once(Self::First(ready, prepared, to_make)).chain(others).collect(), told)
+        (std::iter::once(Self::First(ready, prepared, to_make, startup)).chain(others).collect(), told)
     }
 
     /// Whether it is the first front's.
@@ -66,8 +71,9 @@ impl Ready {
     /// Returns when connections may be accepted; false when the process ends instead.
     pub(crate) async fn pass(self, store: &Store, gate: &Gate, router: &Router) -> bool {
         match self {
-            Self::First(ready, prepared, to_make) => {
+            Self::First(ready, prepared, to_make, startup) => {
                 let result = prepare(store, gate, router, to_make).await;
+                startup.stop().await;
                 let is_ready = result.is_ok();
                 if is_ready {
                     ready.send_replace(true);

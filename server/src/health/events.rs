@@ -1,0 +1,134 @@
+//! Log lines for elections, leader changes, snapshots and readiness.
+//!
+//! The replication core performs no I/O, so this module samples the state that the shards publish and logs the
+//! differences. Groups that underwent the same change share one line, which keeps a failover of many groups readable.
+//! A change that is undone between two samples shows only as a higher term.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::driver::Leaders;
+use model::GroupId;
+
+use super::Health;
+use crate::peers::membership::NodeId;
+
+/// Logs events until the worker stops. One worker of each node runs this.
+pub(crate) async fn log_events(leaders: &Leaders, health: &Health) {
+    let mut history = LeaderHistory::default();
+    let mut was_ready = false;
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let sample = |group| (group, leaders.of(group).map(|leader| NodeId(leader.0)), leaders.term(group));
+        for (change, terms) in history.update(leaders.groups().map(sample)) {
+            change.log(&terms);
+        }
+        let readiness = health.readiness.check();
+        match readiness {
+            Ok(()) if !was_ready => tracing::info!("node is ready"),
+            Err(reason) if was_ready => tracing::warn!(%reason, "node is not ready"),
+            Ok(()) | Err(_) => {}
+        }
+        was_ready = readiness.is_ok();
+    }
+}
+
+/// A change in the leadership of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LeaderChange {
+    /// The group has had no leader for two samples, which is longer than a leadership transfer takes.
+    Lost { previous: NodeId },
+    /// The first leader since this node started, or the previous leader again.
+    Elected { leader: NodeId },
+    /// Another node took over.
+    Changed { previous: NodeId, leader: NodeId },
+}
+
+impl LeaderChange {
+    fn log(self, group_terms: &[(GroupId, u64)]) {
+        let groups = group_terms.len();
+        let terms: Vec<_> = group_terms.iter().map(|(group, term)| format!("{}:{term}", group.0)).collect();
+        let group_terms = terms.join(",");
+        match self {
+            Self::Lost { previous } => {
+                tracing::warn!(previous_leader = %previous, groups, %group_terms, "leader lost; election in progress");
+            }
+            Self::Elected { leader } => tracing::info!(%leader, groups, %group_terms, "leader elected"),
+            Self::Changed { previous, leader } => {
+                tracing::info!(%leader, previous_leader = %previous, groups, %group_terms, "leader changed");
+            }
+        }
+    }
+}
+
+/// The last known leader of each group.
+#[derive(Debug, Default)]
+struct LeaderHistory(BTreeMap<GroupId, KnownLeader>);
+
+#[derive(Debug, Clone, Copy)]
+struct KnownLeader {
+    leader: NodeId,
+    term: u64,
+    /// Consecutive samples since then in which the group had no leader.
+    leaderless_samples: u64,
+}
+
+impl LeaderHistory {
+    /// Takes the leader and term of each group. Returns each change with the affected groups and their terms.
+    fn update(
+        &mut self,
+        samples: impl IntoIterator<Item = (GroupId, Option<NodeId>, u64)>,
+    ) -> BTreeMap<LeaderChange, Vec<(GroupId, u64)>> {
+        let mut changes = BTreeMap::<_, Vec<_>>::new();
+        for (group, leader, term) in samples {
+            if let Some(change) = self.update_group(group, leader, term) {
+                changes.entry(change).or_default().push((group, term));
+            }
+        }
+        changes
+    }
+
+    fn update_group(&mut self, group: GroupId, leader: Option<NodeId>, term: u64) -> Option<LeaderChange> {
+        let Some(leader) = leader else {
+            let known = self.0.get_mut(&group)?;
+            known.leaderless_samples += 1;
+            return (known.leaderless_samples == LOST_SAMPLES).then_some(LeaderChange::Lost { previous: known.leader });
+        };
+        match self.0.insert(group, KnownLeader { leader, term, leaderless_samples: 0 }) {
+            Some(known) if known.leader != leader => Some(LeaderChange::Changed { previous: known.leader, leader }),
+            Some(known) if known.term == term && known.leaderless_samples < LOST_SAMPLES => None,
+            Some(_) | None => Some(LeaderChange::Elected { leader }),
+        }
+    }
+}
+
+/// Time between samples. Changes within one interval share a line.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// See [`LeaderChange::Lost`].
+const LOST_SAMPLES: u64 = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    /// Samples 30 groups with the same leader and term. Returns each change with its number of groups.
+    fn sample(history: &mut LeaderHistory, leader: Option<NodeId>, term: u64) -> Vec<(LeaderChange, usize)> {
+        let changes = history.update((0..30).map(|group| (GroupId(group), leader, term)));
+        changes.into_iter().map(|(change, groups)| (change, groups.len())).collect()
+    }
+
+    #[test]
+    fn failover_of_many_groups_is_summarised() {
+        let history = &mut LeaderHistory::default();
+        assert_eq!(sample(history, Some(A), 1), [(LeaderChange::Elected { leader: A }, 30)]);
+        assert_eq!(sample(history, Some(A), 1), []);
+        assert_eq!(sample(history, None, 1), []);
+        assert_eq!(sample(history, None, 1), [(LeaderChange::Lost { previous: A }, 30)]);
+        assert_eq!(sample(history, None, 2), [], "a lasting outage is logged once");
+        assert_eq!(sample(history, Some(B), 3), [(LeaderChange::Changed { previous: A, leader: B }, 30)]);
+        assert_eq!(sample(history, Some(B), 4), [(LeaderChange::Elected { leader: B }, 30)]);
+    }
+}

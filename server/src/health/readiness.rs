@@ -1,0 +1,143 @@
+//! Readiness: whether requests for Native streams succeed through this node.
+//!
+//! Knowing a leader proves little, because the connection to it may be broken or it may be unable to commit. The node
+//! therefore probes the leader of every group over the path that client requests take. The node is ready while every
+//! group has passed a probe within the time that a request waits for a leader. See ADR 0039.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use engine::event::{Op, Reply};
+use model::GroupId;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use crate::access::Access;
+use crate::resource::join_all;
+use crate::router::Router;
+use crate::store::{ELECTION_TIME_MAX, Store};
+
+/// Probe results, shared by all workers.
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    /// Time of the last successful probe, by group. Empty on a node without peers, which is always ready.
+    passed_at: Mutex<BTreeMap<GroupId, Option<Instant>>>,
+}
+
+/// The reason why a node is not ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NotReady {
+    unavailable_count: usize,
+    groups_count: usize,
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { unavailable_count, groups_count } = self;
+        write!(f, "{unavailable_count} of {groups_count} groups are unavailable through this node")
+    }
+}
+
+impl Readiness {
+    /// Creates the state of a node that has not probed any of `groups` yet.
+    pub(super) fn new(groups: impl IntoIterator<Item = GroupId>) -> Self {
+        Self { passed_at: Mutex::new(groups.into_iter().map(|group| (group, None)).collect()) }
+    }
+
+    /// Checks that every group has passed a probe recently.
+    ///
+    /// # Errors
+    /// [`NotReady`] with the number of groups that have not.
+    pub(crate) fn check(&self) -> Result<(), NotReady> {
+        let passed_at = self.lock();
+        let is_recent = |at: Instant| at.elapsed() <= ELECTION_TIME_MAX;
+        let unavailable_count = passed_at.values().filter(|at| !at.is_some_and(is_recent)).count();
+        if unavailable_count == 0 { Ok(()) } else { Err(NotReady { unavailable_count, groups_count: passed_at.len() }) }
+    }
+
+    /// Probes all groups until the worker stops. One worker of each node runs this.
+    pub(crate) async fn probe_groups(&self, store: &Store, router: &Router) {
+        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(store, router, group)));
+        join_all(probes.collect()).await;
+    }
+
+    /// Returns the replicated groups.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        self.lock().keys().copied().collect()
+    }
+
+    async fn probe_group(&self, store: &Store, router: &Router, group: GroupId) {
+        // Skipping missed ticks keeps all groups on one schedule, so that their probes are sent together.
+        let mut ticks = interval(PROBE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            ticks.tick().await;
+            while !timeout(ELECTION_TIME_MAX, is_available(store, router, group)).await.unwrap_or(false) {
+                sleep(RETRY_INTERVAL).await;
+            }
+            self.record_success(group);
+        }
+    }
+
+    fn record_success(&self, group: GroupId) {
+        self.lock().insert(group, Some(Instant::now()));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<Instant>>> {
+        self.passed_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Appends the readiness gauge to a Prometheus page.
+pub(crate) fn render(page: &mut String, is_ready: bool) {
+    let name = "millrace_ready";
+    let _ = writeln!(page, "# HELP {name} 1 while requests for Native streams succeed through this node, else 0.");
+    let _ = writeln!(page, "# TYPE {name} gauge\n{name} {}", u8::from(is_ready));
+}
+
+/// Probes the leader of `group` once. Returns its commit index, or `None` if the [`Op::Probe`] fails.
+pub(super) async fn commit_index(store: &Store, router: &Router, group: GroupId, needs_all: bool) -> Option<u64> {
+    let reply = store.by(&Access::OURS).submit(router.shard(group), Op::Probe { group, needs_all }).ok()?.await;
+    if let Reply::Applied(index) = reply { Some(index) } else { None }
+}
+
+/// Waits until the local replica of `group` has applied entry `index`. Returns false if the shard gives up.
+pub(super) async fn has_applied(store: &Store, router: &Router, group: GroupId, index: u64) -> bool {
+    let Ok(pending) = store.send_here(None, router.shard(group), Op::AwaitApplied { group, index }) else {
+        return false;
+    };
+    matches!(pending.await, Reply::Done)
+}
+
+async fn is_available(store: &Store, router: &Router, group: GroupId) -> bool {
+    let Some(index) = commit_index(store, router, group, false).await else { return false };
+    // Every request looks up its basin and access token in the local replica of the metadata group.
+    group != GroupId::METADATA || has_applied(store, router, group, index).await
+}
+
+/// Time between probes of an available group.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between probes of an unavailable group.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn node_is_ready_while_every_group_has_passed_a_recent_probe() {
+        let readiness = Readiness::new([GroupId(0), GroupId(1)]);
+        let one_unavailable = Err(NotReady { unavailable_count: 1, groups_count: 2 });
+        readiness.record_success(GroupId(0));
+        assert_eq!(readiness.check(), one_unavailable, "group 1 has never passed");
+        readiness.record_success(GroupId(1));
+        advance(Duration::from_secs(2)).await;
+        assert_eq!(readiness.check(), Ok(()), "a failover fits into this gap");
+        readiness.record_success(GroupId(0));
+        advance(Duration::from_secs(2)).await;
+        assert_eq!(readiness.check(), one_unavailable);
+    }
+}

@@ -1,0 +1,159 @@
+"""Health checks, event logs and `cluster status` report the true state of a cluster."""
+
+import contextlib
+import http.client
+import json
+import re
+import ssl
+
+import pytest
+
+import raw_http
+from fake_s3 import Bucket
+from millrace_cluster import Cluster
+from millrace_process import Millrace, free_port, wait_until
+from tcp_proxy import PeerProxy
+
+ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+
+
+def get(node, path, is_tls=False):
+    """Returns the status and body of a GET request. The status is None if the connection fails."""
+    if is_tls:
+        context = ssl._create_unverified_context()
+        connection = http.client.HTTPSConnection(node.host, node.port, timeout=20, context=context)
+    else:
+        connection = http.client.HTTPConnection(node.host, node.port, timeout=20)
+    with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
+        response = raw_http.request_on(connection, "GET", path)
+        return response.status, response.body.decode()
+    return None, ""
+
+
+def log(node):
+    return node.log_path.read_text("utf-8", "replace")
+
+
+def node_ids(cluster):
+    ids = {node["address"]: node["id"] for node in cluster.status()["nodes"]}
+    return [ids[node.peer] for node in cluster.nodes]
+
+
+@contextlib.contextmanager
+def waiting_node(tmp_path, driver, *arguments):
+    """Starts a node with an empty directory, which waits for a cluster."""
+    node = Millrace(tmp_path / "data", driver, [*ARGUMENTS, "--peer-listen", f"127.0.0.1:{free_port()}", *arguments])
+    node.spawn()
+    try:
+        wait_until(lambda: "waits on" in node.log_end(), "the node waits for a cluster")
+        yield node
+    finally:
+        node.kill()
+
+
+@pytest.mark.parametrize("is_tls", [False, True])
+def test_node_that_waits_for_its_cluster_is_live_and_not_ready(tmp_path, driver, is_tls):
+    with waiting_node(tmp_path, driver, *["--tls-self"] * is_tls) as node:
+        assert get(node, "/livez", is_tls) == (200, "OK")
+        for path in ("/health", "/readyz", "/caughtupz"):
+            assert get(node, path, is_tls) == (503, "the server is starting: waiting to join a cluster\n")
+        status, page = get(node, "/metrics", is_tls)
+        assert status == 200 and "\nmillrace_ready 0\n" in page and "\nprocess_start_time_seconds " in page
+        assert node.terminate() == 0
+
+
+def test_api_request_during_startup_gets_a_retryable_error(tmp_path, driver):
+    with waiting_node(tmp_path, driver) as node:
+        response = raw_http.Account(node.target).send("POST", "/basins", {"basin": "some-basin"})
+        assert (response.status, response.code) == (503, "server_draining")
+
+
+def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    isolated, second, third = cluster.nodes
+    with PeerProxy(cluster, second) as to_second, PeerProxy(cluster, third) as to_third, cluster:
+        ids = node_ids(cluster)
+        # Connections from the other nodes still reach it.
+        to_second.refuses = to_third.refuses = lambda source: source is isolated
+        wait_until(lambda: get(isolated, "/readyz")[0] == 503, "the isolated node is not ready")
+        cluster.wait([second, third])
+        assert get(isolated, "/livez")[0] == 200 and get(second, "/caughtupz")[0] == 503
+        assert isolated.metric("millrace_ready ") == 0 and isolated.metric("millrace_peer_connected{") == 0
+        status = cluster.command("status", second.peer)
+        links = re.findall(r"broken link: node (\w+) cannot connect to node (\w+)", status.stdout)
+        assert status.returncode == 1 and set(links) == {(ids[0], ids[1]), (ids[0], ids[2])}, status.stdout
+
+        to_second.refuses = to_third.refuses = lambda source: False
+        wait_until(lambda: get(isolated, "/caughtupz")[0] == 200, "the node catches up", interval=0.2)
+        for peer in ids[1:]:
+            wait_until(lambda: f"peer connection restored peer={peer} down_ms=" in log(isolated), "a log line")
+
+
+def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
+    with Cluster(tmp_path, driver, [*ARGUMENTS, "--log-format", "json"]) as cluster:
+        victim, survivor, _ = cluster.nodes
+        victim_id = node_ids(cluster)[0]
+        cluster.lead_by(victim)
+
+        def events(message, **fields):
+            lines = [json.loads(line) for line in log(survivor).splitlines(True) if re.fullmatch(r"{.*}\n", line)]
+            return [line for line in lines if {"message": message, **fields}.items() <= line.items()]
+
+        def logged_leaders():
+            """Replays the log: the leader of each group."""
+            lines = sorted(events("leader elected") + events("leader changed"), key=lambda line: line["timestamp"])
+            return {pair.split(":")[0]: line["leader"] for line in lines for pair in line["group_terms"].split(",")}
+
+        wait_until(lambda: list(logged_leaders().values()) == [victim_id] * 31, "the transfers are logged")
+        wait_until(lambda: get(survivor, "/caughtupz")[0] == 200, "all replicas are caught up")
+        assert not events("node is not ready"), "leadership transfers do not affect readiness"
+
+        earlier_count = len(events("leader changed"))
+        victim.kill()
+        assert get(survivor, "/caughtupz")[0] == 503
+        wait_until(lambda: victim_id not in logged_leaders().values(), "the failover is logged")
+        failover = events("leader changed")[earlier_count:]
+        assert sum(line["groups"] for line in failover if line["previous_leader"] == victim_id) >= 31
+        assert len(failover) < 31, "groups share log lines"
+
+        cluster.wait([survivor])
+        assert get(survivor, "/caughtupz")[0] == 503
+        victim.spawn()
+        wait_until(lambda: get(victim, "/caughtupz")[0] == 200, "the restarted node catches up", interval=0.2)
+
+
+def test_bucket_outage_shows_in_status_and_does_not_affect_readiness(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", Bucket.URL])
+    with Bucket().endpoint() as endpoint:
+        for node in cluster.nodes:
+            node.environment = endpoint.environment
+        with cluster:
+            basin = raw_http.Account(cluster.nodes[0].target).create_basin()
+            standard = basin.create_stream({"storage_class": "standard"})
+            native = basin.create_stream({"storage_class": "native"})
+            endpoint.intercept = lambda request: request.fail(403, "AccessDenied")
+            assert standard.append("x").status >= 500
+
+            def is_reported():
+                return "storage class standard is unavailable" in cluster.command("status", cluster.nodes[0].peer).stdout
+
+            wait_until(is_reported, "status reports the storage class", interval=0.3)
+            assert all(map(cluster.ready, cluster.nodes)) and native.append("x").status == 200
+            endpoint.intercept = lambda request: False
+            wait_until(lambda: not is_reported(), "the storage class recovers", interval=0.3)
+
+
+def test_self_restart_is_not_logged_as_a_signal(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    first = cluster.nodes[0]
+    try:
+        with Millrace(first.data, driver, ARGUMENTS) as alone:
+            raw_http.Account(alone.target).create_basin()
+        for node in cluster.nodes:
+            cluster.spawn_new(node)
+        cluster.wait([first])
+        assert cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0
+        wait_until(lambda: "restarting to apply a cluster change" in log(first), "the node restarts")
+        assert "SIGTERM" not in log(first)
+    finally:
+        cluster.__exit__()
