@@ -172,3 +172,174 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
           description: >-
             Each connection takes one. Raise LimitNOFILE, or lower connections-max.
+
+  - name: millrace-replication
+    rules:
+      - alert: MillraceNotReady
+        expr: millrace_ready{job="millrace"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve requests"
+          description: >-
+            The node is still starting, or some group has no reachable leader that can commit. /readyz gives the
+            reason. Run `millrace cluster status` to find stopped nodes and broken links.
+
+      - alert: MillracePeerDisconnected
+        expr: millrace_peer_connected{job="millrace"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot connect to node {{ $labels.node }}"
+          description: >-
+            The peer is down, or the link is broken in this direction. The server log has the connection error.
+
+      - alert: MillraceUnderReplicated
+        expr: max by (job, instance) (millrace_shard_replicas_unheard{job="millrace"}) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Groups led by {{ $labels.instance }} have an unreachable replica"
+          description: >-
+            The cluster tolerates one failure less than it should. Restart the missing node, or replace it with
+            `millrace cluster replace`.
+
+      - alert: MillraceReplicaLagging
+        expr: >-
+          max by (job, instance) (millrace_group_lag_seconds{job="millrace"}) > 30
+          or max by (job, instance) (millrace_group_lag_entries{job="millrace"}) > 10000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A follower of {{ $labels.instance }} is far behind"
+          description: >-
+            Do not stop another node until it has caught up. Run `millrace cluster status --groups`, and check the
+            disk, the free log space and the network of the follower.
+
+      - alert: MillraceNodeNotVoting
+        expr: millrace_groups_non_voting{job="millrace"} > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot vote in {{ $value }} groups"
+          description: >-
+            The node is new or has lost data, and has not caught up yet. It does not count towards a quorum of these
+            groups. Check its log for snapshots that fail.
+
+      - alert: MillraceLeadershipUnstable
+        expr: sum by (job, instance) (increase(millrace_shard_leaders_changed_total{job="millrace"}[10m])) > 20
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} sees frequent leader changes"
+          description: >-
+            Each change pauses appends. Search the server log for `leader changed`, and check for slow disks, packet
+            loss and CPU starvation.
+
+      - alert: MillraceInvalidPeerMessages
+        expr: increase(millrace_shard_peers_refused_total{job="millrace"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejected invalid messages from a peer"
+          description: >-
+            Check that all nodes run compatible versions and that none was started from an old backup.
+
+      - alert: MillraceClockSkew
+        expr: abs(millrace_peer_clock_ahead_seconds{job="millrace"}) > 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of {{ $labels.instance }} and node {{ $labels.node }} differ by {{ $value | humanizeDuration }}"
+          description: >-
+            The cluster uses the time that most nodes agree on. Repair time synchronisation before a second clock
+            drifts.
+
+  - name: millrace-tier
+    rules:
+      - alert: MillraceTierFailing
+        expr: rate(millrace_tier_failures_total{job="millrace",operation!="delete"}[5m]) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Tier {{ $labels.operation }} requests of {{ $labels.instance }} keep failing"
+          description: >-
+            The log fills up while uploads fail, and old records cannot be read while downloads fail. The server log
+            has the error. Check the credentials, the bucket and the network.
+
+      - alert: MillraceTierDeletesFailing
+        expr: increase(millrace_tier_failures_total{job="millrace",operation="delete"}[1h]) > 0
+        for: 90m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot delete objects from the tier"
+          description: >-
+            Deleted records stay in the bucket and its cost grows. Check that the credentials permit deletion.
+
+      - alert: MillraceTierLagging
+        expr: millrace_shard_tier_lag_seconds{job="millrace"} > 900
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The tier is {{ $value | humanizeDuration }} behind shard {{ $labels.shard }} of {{ $labels.instance }}"
+          description: >-
+            A restore from the bucket would lose the records of this period. Keep this threshold above twice
+            tier-flush-secs.
+
+      - alert: MillraceTierBacklog
+        expr: millrace_shard_tier_waiting_bytes{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Pending uploads fill {{ $value | humanizePercentage }} of the log of {{ $labels.instance }}"
+          description: >-
+            Uploads are slower than appends. Appends are rejected when pending uploads fill the log.
+
+      - alert: MillraceTierLostRecords
+        expr: increase(millrace_shard_tier_lost_rows_total{job="millrace"}[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} could not upload corrupt records"
+          description: >-
+            The records were corrupt on every replica, so the tier does not have them. Check the server log and the
+            disks.
+
+      - alert: MillraceStorageClassUnavailable
+        expr: millrace_class_shards_unavailable{job="millrace"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A storage class is unavailable on {{ $labels.instance }}"
+          description: >-
+            Requests for Standard or Express streams fail. /health names the class, and the server log has the error
+            of its bucket.
+
+  - name: millrace-certificates
+    rules:
+      - alert: MillraceCertificateExpiring
+        expr: >-
+          millrace_certificate_expiry_timestamp_seconds{job="millrace"} - time() > 0
+          < clamp_max((millrace_certificate_expiry_timestamp_seconds{job="millrace"}
+          - millrace_certificate_start_timestamp_seconds{job="millrace"}) / 10, 14 * 86400)
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.setting }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: >-
+            Less than two weeks and less than a tenth of its lifetime remain. Replace the files; the server reloads
+            them without a restart.
+
+      - alert: MillraceCertificateExpired
+        expr: millrace_certificate_expiry_timestamp_seconds{job="millrace"} <= time()
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.setting }} certificate of {{ $labels.instance }} has expired"
+          description: >-
+            New connections fail. Replace the files; the server reloads them without a restart.
+
+      - alert: MillraceCertificateReloadFailed
+        expr: millrace_certificate_reload_failed{job="millrace"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot load its {{ $labels.setting }} files"
+          description: >-
+            The previous certificate stays active, but the next start will fail. The server log has the error.

@@ -95,3 +95,117 @@ tests:
               description: >-
                 When it is full appends are refused. Trim or delete streams, shorten their retention, or plan a restart with a larger
                 log-bytes-max.
+
+  - name: a rolling restart, brief faults and a one-day certificate raise no alert
+    interval: 1m
+    input_series:
+      - series: 'millrace_ready{job="millrace",instance="a"}'
+        values: "1x100 0 1x100"
+      - series: 'millrace_peer_connected{job="millrace",instance="a",node="b"}'
+        values: "1x100 0x2 1x100"
+      - series: 'millrace_shard_replicas_unheard{job="millrace",instance="a",shard="0"}'
+        values: "0x100 10x4 0x100"
+      - series: 'millrace_group_lag_seconds{job="millrace",instance="a",group="1"}'
+        values: "0x100 60x4 0x100"
+      - series: 'millrace_group_lag_entries{job="millrace",instance="a",group="1"}'
+        values: "40x200"
+      - series: 'millrace_groups_non_voting{job="millrace",instance="a"}'
+        values: "31x10 0x190"
+      - series: 'millrace_shard_leaders_changed_total{job="millrace",instance="a",shard="0"}'
+        values: "31x100 31+15x10 181x90"
+      - series: 'millrace_shard_peers_refused_total{job="millrace",instance="a",shard="0"}'
+        values: "3x200"
+      - series: 'millrace_peer_clock_ahead_seconds{job="millrace",instance="a",node="b"}'
+        values: "-0.5x200"
+      - series: 'millrace_tier_failures_total{job="millrace",instance="a",operation="put"}'
+        values: "0x100 3x100"
+      - series: 'millrace_tier_failures_total{job="millrace",instance="a",operation="delete"}'
+        values: "0x20 1x180"
+      - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="a",shard="0"}'
+        values: "120x200"
+      - series: 'millrace_shard_tier_waiting_bytes{job="millrace",instance="a",shard="0"}'
+        values: "20x200"
+      - series: 'millrace_shard_log_bytes_max{job="millrace",instance="a",shard="0"}'
+        values: "100x200"
+      - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="a",shard="0"}'
+        values: "0x200"
+      - series: 'millrace_class_shards_unavailable{job="millrace",instance="a"}'
+        values: "0x100 1 0x100"
+      - series: 'millrace_certificate_start_timestamp_seconds{job="millrace",instance="a",setting="tls-cert"}'
+        values: "0x200"
+      - series: 'millrace_certificate_expiry_timestamp_seconds{job="millrace",instance="a",setting="tls-cert"}'
+        values: "86400x200"
+      - series: 'millrace_certificate_reload_failed{job="millrace",instance="a",setting="tls-cert"}'
+        values: "0x100 1 0x100"
+    promql_expr_test:
+      - expr: 'count(count_over_time(ALERTS{alertstate="firing"}[200m])) or vector(0)'
+        eval_time: 195m
+        exp_samples: [{labels: "{}", value: 0}]
+
+  - name: each lasting replication, tier or certificate fault raises its own alert
+    interval: 1m
+    input_series:
+      - series: 'millrace_ready{job="millrace",instance="unready"}'
+        values: "0x200"
+      - series: 'millrace_peer_connected{job="millrace",instance="cut",node="b"}'
+        values: "0x200"
+      - series: 'millrace_shard_replicas_unheard{job="millrace",instance="degraded",shard="0"}'
+        values: "10x200"
+      - series: 'millrace_group_lag_seconds{job="millrace",instance="slow",group="1"}'
+        values: "60x200"
+      - series: 'millrace_group_lag_entries{job="millrace",instance="behind",group="1"}'
+        values: "50000x200"
+      - series: 'millrace_groups_non_voting{job="millrace",instance="new"}'
+        values: "31x200"
+      - series: 'millrace_shard_leaders_changed_total{job="millrace",instance="flapping",shard="0"}'
+        values: "0+4x200"
+      - series: 'millrace_shard_peers_refused_total{job="millrace",instance="invalid",shard="0"}'
+        values: "0x170 1x30"
+      - series: 'millrace_peer_clock_ahead_seconds{job="millrace",instance="skewed",node="b"}'
+        values: "-5x200"
+      - series: 'millrace_tier_failures_total{job="millrace",instance="put",operation="put"}'
+        values: "0+5x200"
+      - series: 'millrace_tier_failures_total{job="millrace",instance="delete",operation="delete"}'
+        values: "0+1x200"
+      - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="lagging",shard="0"}'
+        values: "0+60x200"
+      - series: 'millrace_shard_tier_waiting_bytes{job="millrace",instance="backlog",shard="0"}'
+        values: "60x200"
+      - series: 'millrace_shard_log_bytes_max{job="millrace",instance="backlog",shard="0"}'
+        values: "100x200"
+      - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="lost",shard="0"}'
+        values: "0x170 1x30"
+      - series: 'millrace_class_shards_unavailable{job="millrace",instance="class"}'
+        values: "1x200"
+      - series: 'millrace_certificate_start_timestamp_seconds{job="millrace",instance="expiring",setting="tls-cert"}'
+        values: "-7776000x200"
+      - series: 'millrace_certificate_start_timestamp_seconds{job="millrace",instance="expired",setting="tls-cert"}'
+        values: "-7776000x200"
+      - series: 'millrace_certificate_expiry_timestamp_seconds{job="millrace",instance="expiring",setting="tls-cert"}'
+        values: "86400x200"
+      - series: 'millrace_certificate_expiry_timestamp_seconds{job="millrace",instance="expired",setting="tls-cert"}'
+        values: "600x200"
+      - series: 'millrace_certificate_reload_failed{job="millrace",instance="reload",setting="tls-cert"}'
+        values: "1x200"
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 195m
+        exp_samples:
+          - {labels: '{alertname="MillraceNotReady", instance="unready"}', value: 1}
+          - {labels: '{alertname="MillracePeerDisconnected", instance="cut"}', value: 1}
+          - {labels: '{alertname="MillraceUnderReplicated", instance="degraded"}', value: 1}
+          - {labels: '{alertname="MillraceReplicaLagging", instance="slow"}', value: 1}
+          - {labels: '{alertname="MillraceReplicaLagging", instance="behind"}', value: 1}
+          - {labels: '{alertname="MillraceNodeNotVoting", instance="new"}', value: 1}
+          - {labels: '{alertname="MillraceLeadershipUnstable", instance="flapping"}', value: 1}
+          - {labels: '{alertname="MillraceInvalidPeerMessages", instance="invalid"}', value: 1}
+          - {labels: '{alertname="MillraceClockSkew", instance="skewed"}', value: 1}
+          - {labels: '{alertname="MillraceTierFailing", instance="put"}', value: 1}
+          - {labels: '{alertname="MillraceTierDeletesFailing", instance="delete"}', value: 1}
+          - {labels: '{alertname="MillraceTierLagging", instance="lagging"}', value: 1}
+          - {labels: '{alertname="MillraceTierBacklog", instance="backlog"}', value: 1}
+          - {labels: '{alertname="MillraceTierLostRecords", instance="lost"}', value: 1}
+          - {labels: '{alertname="MillraceStorageClassUnavailable", instance="class"}', value: 1}
+          - {labels: '{alertname="MillraceCertificateExpiring", instance="expiring"}', value: 1}
+          - {labels: '{alertname="MillraceCertificateExpired", instance="expired"}', value: 1}
+          - {labels: '{alertname="MillraceCertificateReloadFailed", instance="reload"}', value: 1}

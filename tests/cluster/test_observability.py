@@ -11,7 +11,7 @@ import pytest
 import raw_http
 from fake_s3 import Bucket
 from millrace_cluster import Cluster
-from millrace_process import Millrace, free_port, wait_until
+from millrace_process import ROOT, Millrace, free_port, wait_until
 from tcp_proxy import PeerProxy
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
@@ -157,3 +157,15 @@ def test_self_restart_is_not_logged_as_a_signal(tmp_path, driver):
         assert "SIGTERM" not in log(first)
     finally:
         cluster.__exit__()
+
+
+def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
+    with Cluster(tmp_path, driver, ARGUMENTS) as cluster:
+        pages = get(cluster.nodes[0], "/metrics")[1]
+    server = Millrace(tmp_path / "tls", driver, [*ARGUMENTS, "--tls-self"])
+    server.healthy = lambda: get(server, "/health", is_tls=True)[0] == 200
+    with server:
+        pages += get(server, "/metrics", is_tls=True)[1]
+    used = re.findall(r"\b(millrace_[a-z_]+?)(?:_bucket)?{", (ROOT / "deploy" / "alerts.yml").read_text())
+    assert "millrace_certificate_reload_failed" in used
+    assert set(used) <= set(re.findall(r"^# TYPE (\w+) ", pages, re.M))

@@ -18,7 +18,9 @@ def page(target):
 
 def test_the_alarms_ask_for_metrics_that_there_are(target):
     here = {line.split()[2] for line in page(target).splitlines() if line.startswith("# TYPE ")}
-    asked = set(re.findall(r"\b(?:millrace|process)_[a-z_]+(?=[{\[])", ALERTS.read_text()))
+    # The later rule groups need a cluster or TLS: see cluster/test_observability.py.
+    rules = ALERTS.read_text().partition("- name: millrace-replication")[0]
+    asked = set(re.findall(r"\b(?:millrace|process)_[a-z_]+(?=[{\[])", rules))
     assert len(asked) > 15
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= here
 
