@@ -123,7 +123,7 @@ pub use crate::shard::inspect::{
 };
 use crate::shard::read::Waiting;
 pub use crate::shard::restore::{RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, noted_basins, restore};
-pub use crate::shard::shown::{GroupLed, Latencies, ReplicationShown, Waits};
+pub use crate::shard::shown::{GroupLed, Latencies, ReplicationShown, SnapshotProgress, Waits};
 use crate::shard::stage::{SealedExtent, Stage};
 use crate::shard::state::State;
 use crate::shard::tables::Tables;

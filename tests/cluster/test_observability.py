@@ -143,7 +143,7 @@ def test_bucket_outage_shows_in_status_and_does_not_affect_readiness(tmp_path, d
             wait_until(lambda: not is_reported(), "the storage class recovers", interval=0.3)
 
 
-def test_self_restart_is_not_logged_as_a_signal(tmp_path, driver):
+def test_growing_cluster_logs_its_self_restarts_and_snapshots(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     first = cluster.nodes[0]
     try:
@@ -154,6 +154,9 @@ def test_self_restart_is_not_logged_as_a_signal(tmp_path, driver):
         cluster.wait([first])
         assert cluster.command("init", *(node.peer for node in cluster.nodes)).returncode == 0
         wait_until(lambda: "restarting to apply a cluster change" in log(first), "the node restarts")
+        wait_until(lambda: "snapshot sent peer=" in log(first), "the first node logs a snapshot")
+        wait_until(lambda: "snapshot installed groups=" in log(cluster.nodes[1]), "a new node logs a snapshot")
+        assert "snapshot install started groups=" in log(cluster.nodes[1])
         assert "SIGTERM" not in log(first)
     finally:
         cluster.__exit__()

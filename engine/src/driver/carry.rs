@@ -20,6 +20,7 @@ use super::housekeeper::{Housekeeper, Job};
 use super::mailbox::Answer;
 use super::peers::PeerLanes;
 use super::seat::Seat;
+use super::snapshot_events::SnapshotEvent;
 use super::throttle::LatencyMonitor;
 use super::tier::TierOrder;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
@@ -27,8 +28,9 @@ use crate::event::{
     Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure, ReadFailure, Reply,
     ReplyTo, TableJob, TierDone,
 };
+use crate::format::peer::Copy as SnapshotMessage;
 use crate::log::Lsn;
-use crate::shard::{LongestSteps, ReplicationShown, Shard, ShardStats, StepKind};
+use crate::shard::{LongestSteps, ReplicationShown, Shard, ShardStats, SnapshotProgress, StepKind};
 
 /// A state machine that a driver can run. The second one, in the tests, needs no log format to keep a device busy.
 pub(super) trait Machine: Debug {
@@ -45,6 +47,10 @@ pub(super) trait Machine: Debug {
     /// See [`Shard::replication_shown`].
     fn replication_shown(&self) -> ReplicationShown {
         ReplicationShown::default()
+    }
+    /// See [`Shard::snapshot_progress`].
+    fn snapshot_progress(&self) -> SnapshotProgress {
+        SnapshotProgress::default()
     }
 }
 
@@ -71,6 +77,10 @@ impl Machine for Shard {
 
     fn replication_shown(&self) -> ReplicationShown {
         Self::replication_shown(self)
+    }
+
+    fn snapshot_progress(&self) -> SnapshotProgress {
+        Self::snapshot_progress(self)
     }
 }
 
@@ -131,6 +141,8 @@ pub(super) struct Carrier<M, D> {
     shown_us: u64,
     /// Nothing has happened since.
     is_shown: bool,
+    /// State after the previous burst.
+    snapshot: SnapshotProgress,
     told: Told,
     measure: Measure,
     latency: LatencyMonitor,
@@ -230,6 +242,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             drain_told: false,
             shown_us: 0,
             is_shown: false,
+            snapshot: SnapshotProgress::default(),
             told: Told::default(),
             measure: Measure::default(),
             latency: LatencyMonitor::new(seat.shared.throttle.clone()),
@@ -267,6 +280,10 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
         self.measure.step(&mut self.machine, now, Event::BurstEnd, &mut self.effects);
         self.carry_out();
+        if let Some(peers) = &self.seat.shared.peers {
+            let before = std::mem::replace(&mut self.snapshot, self.machine.snapshot_progress());
+            peers.leaders.snapshot_events.record_change(before, self.snapshot);
+        }
         self.is_shown = false;
         if now.mono_us - self.shown_us >= SHOW_US {
             self.show(now.mono_us);
@@ -544,6 +561,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 }
             }
             Effect::SendPeer { to, group, message, frames } => {
+                if let PeerMessage::Copy(SnapshotMessage::Rows { next: None, .. }) = message {
+                    self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
+                }
                 if frames.is_empty() && matches!(message, PeerMessage::Consensus(_)) {
                     self.together.entry(to).or_default().push((group, message));
                 } else {

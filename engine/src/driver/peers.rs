@@ -12,6 +12,7 @@ use crossbeam_queue::ArrayQueue;
 use model::{GroupId, Routes, ShardId};
 use replication::{ReplicaId, Voters};
 
+use super::snapshot_events::SnapshotEvents;
 use crate::event::{GroupMessage, Mail};
 use crate::shard::ReplicationShown;
 
@@ -22,6 +23,8 @@ pub struct Leaders {
     routes: Routes,
     by_group: BTreeMap<GroupId, Lead>,
     shown: Mutex<BTreeMap<ShardId, ReplicationShown>>,
+    /// Snapshot events of all shards, for the log.
+    pub snapshot_events: SnapshotEvents,
 }
 
 /// They may be of different leaders for a moment. Then nobody takes what is sent in that term.
@@ -36,7 +39,13 @@ impl Leaders {
     fn new(me: ReplicaId, routes: &Routes) -> Self {
         let groups = routes.data_groups().iter().copied().chain([GroupId::METADATA]);
         let by_group = groups.map(|group| (group, Lead::default())).collect();
-        Self { me, routes: routes.clone(), by_group, shown: Mutex::default() }
+        Self {
+            me,
+            routes: routes.clone(),
+            by_group,
+            shown: Mutex::default(),
+            snapshot_events: SnapshotEvents::default(),
+        }
     }
 
     /// The node that leads a group, when it is another one.

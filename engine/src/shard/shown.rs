@@ -17,6 +17,17 @@ pub struct ReplicationShown {
     pub waits: Waits,
 }
 
+/// State of a shard's snapshot installs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SnapshotProgress {
+    /// The group whose snapshot is being installed.
+    pub group: Option<GroupId>,
+    /// Snapshots installed since the start.
+    pub installed_total: u64,
+    /// True while some install is postponed because the log is full.
+    pub is_log_full: bool,
+}
+
 /// A group, as its leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupLed {
@@ -79,8 +90,20 @@ impl Shard {
         let groups = || self.state.groups.iter().enumerate();
         ReplicationShown {
             led: groups().filter(|(_, group)| group.lead.is_some()).map(|(at, _)| self.group_led(at)).collect(),
-            copied: groups().find(|(at, _)| self.peers.copies.is_of(*at)).map(|(_, group)| group.id),
+            copied: self.snapshot_progress().group,
             waits: self.peers.waits.clone(),
+        }
+    }
+
+    /// Returns the state of snapshot installs. Cheap enough to call after every burst.
+    #[must_use]
+    pub fn snapshot_progress(&self) -> SnapshotProgress {
+        let (copies, groups) = (&self.peers.copies, &self.state.groups);
+        let at = copies.is_under_way().then(|| (0..groups.len()).find(|at| copies.is_of(*at))).flatten();
+        SnapshotProgress {
+            group: at.map(|at| groups[at].id),
+            installed_total: self.stats.groups_copied_total,
+            is_log_full: copies.lack_room(),
         }
     }
 

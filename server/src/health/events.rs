@@ -4,10 +4,10 @@
 //! differences. Groups that underwent the same change share one line, which keeps a failover of many groups readable.
 //! A change that is undone between two samples shows only as a higher term.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::driver::Leaders;
+use engine::driver::{Leaders, SnapshotEvent};
 use model::GroupId;
 
 use super::Health;
@@ -17,8 +17,11 @@ use crate::peers::membership::NodeId;
 pub(crate) async fn log_events(leaders: &Leaders, health: &Health) {
     let mut history = LeaderHistory::default();
     let mut was_ready = false;
-    loop {
+    for sample_number in 0..u64::MAX {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if sample_number.is_multiple_of(SNAPSHOT_SAMPLES) {
+            leaders.snapshot_events.take().iter().for_each(|(event, groups)| log_snapshots(*event, groups));
+        }
         let sample = |group| (group, leaders.of(group).map(|leader| NodeId(leader.0)), leaders.term(group));
         for (change, terms) in history.update(leaders.groups().map(sample)) {
             change.log(&terms);
@@ -30,6 +33,22 @@ pub(crate) async fn log_events(leaders: &Leaders, health: &Health) {
             Ok(()) | Err(_) => {}
         }
         was_ready = readiness.is_ok();
+    }
+}
+
+fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>) {
+    let group_ids = groups.iter().map(|group| group.0.to_string()).collect::<Vec<_>>().join(",");
+    let groups = groups.len();
+    match event {
+        SnapshotEvent::Started => tracing::info!(groups, %group_ids, "snapshot install started"),
+        SnapshotEvent::Installed => tracing::info!(groups, %group_ids, "snapshot installed"),
+        SnapshotEvent::LogFull => {
+            tracing::warn!(groups, %group_ids, reason = "the log is full", "snapshot install failed; retrying");
+        }
+        SnapshotEvent::Cancelled => {
+            tracing::info!(groups, %group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
+        }
+        SnapshotEvent::Sent(peer) => tracing::info!(peer = %NodeId(peer.0), groups, %group_ids, "snapshot sent"),
     }
 }
 
@@ -104,6 +123,8 @@ impl LeaderHistory {
 
 /// Time between samples. Changes within one interval share a line.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Samples per summary of snapshot events. A node installs snapshots one after another, over a longer time.
+const SNAPSHOT_SAMPLES: u64 = 4;
 /// See [`LeaderChange::Lost`].
 const LOST_SAMPLES: u64 = 2;
 
