@@ -10,6 +10,7 @@
 pub mod bucket;
 mod chunk;
 mod chunk_index;
+mod chunk_list;
 mod create;
 #[cfg(feature = "bucket")]
 mod directory;
@@ -46,6 +47,7 @@ pub mod zones;
 
 pub use chunk::{Chunk, ChunkBuilder, ChunkId, OpenChunk, Packing, ROW_BYTES};
 pub use chunk_index::ChunkIndex;
+pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use create::{Name, Quorum, Sink, create};
 pub use find::{
     Change, Failure, Found, Known, Located, Slice, Source, Wanted, chunk_of, find, frames, locate, name, note_name,
