@@ -81,6 +81,10 @@ impl LogView {
             self.truncated_index = entry.index;
             self.truncated_term = entry.term;
         }
+        // Retention for a snapshot can grow the buffer far beyond its usual size.
+        if self.entries.capacity() > 4 * self.entries.len().max(4096) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! [`Replica::persisted`], sends what depends on it.
 
 mod amends;
+mod retention;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -151,6 +152,8 @@ pub struct Replica {
     lacks: Option<ReplicaId>,
     /// See [`Voters::entries_kept`].
     entries_kept: usize,
+    /// See [`Replica::retain_after`].
+    retained_after: Option<u64>,
     /// All replicas have the entries up to this one, as the last beat said.
     everywhere: u64,
     /// See [`Replica::is_mute`].
@@ -252,6 +255,7 @@ impl Replica {
             confirmed: None,
             lacks: None,
             entries_kept,
+            retained_after: None,
             everywhere: 0,
             is_mute: is_newcomer || has_lost,
             amends: has_lost.then(Amends::default),
@@ -491,13 +495,6 @@ impl Replica {
         self.node.advance_apply_to(index);
         let kept_count = self.kept_count(index) as u64;
         self.node.mut_store().truncate_to(index.saturating_sub(kept_count));
-    }
-
-    /// How many entries up to this one are worth remembering: those that some replica lacks, and a few for one that loses the end of its log.
-    #[must_use]
-    pub fn kept_count(&self, index: u64) -> usize {
-        let lacked = usize::try_from(index.saturating_sub(self.everywhere)).unwrap_or(usize::MAX);
-        lacked.saturating_add(self.entries_kept.div_ceil(16)).min(self.entries_kept)
     }
 
     /// Another replica needs the entry with this index, and what that did is not in the log any more: it has to copy the group

@@ -1,0 +1,20 @@
+//! Retention of applied entries for followers that are behind.
+
+use super::Replica;
+
+impl Replica {
+    /// Keeps all entries after `index` beyond the limit of [`super::Voters::entries_kept`], for a follower that
+    /// installs a snapshot at that index. `None` restores the limit. The caller bounds the memory that this takes.
+    pub const fn retain_after(&mut self, index: Option<u64>) {
+        self.retained_after = index;
+    }
+
+    /// Returns how many entries up to `index` to keep: those that some replica lacks, a few more for a replica that
+    /// loses the end of its log, and all that [`Replica::retain_after`] covers.
+    #[must_use]
+    pub fn kept_count(&self, index: u64) -> usize {
+        let count_after = |first: u64| usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX);
+        let usual = count_after(self.everywhere).saturating_add(self.entries_kept.div_ceil(16)).min(self.entries_kept);
+        usual.max(self.retained_after.map_or(0, count_after))
+    }
+}
