@@ -8,6 +8,7 @@ pub mod batch;
 pub mod catalog;
 pub mod checkpoint;
 pub(crate) mod chunk;
+pub(crate) mod chunk_list;
 pub mod codec;
 pub mod entry;
 pub mod extent;

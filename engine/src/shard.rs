@@ -30,6 +30,7 @@ mod handover;
 mod inspect;
 mod kept;
 mod lease;
+mod log_retention;
 mod outcome_cache;
 mod own_disk;
 mod probe;
@@ -77,6 +78,8 @@ mod rig;
 #[cfg(test)]
 #[allow(clippy::wildcard_enum_match_arm)]
 mod room_tests;
+#[cfg(test)]
+mod snapshot_tests;
 #[cfg(test)]
 #[allow(clippy::wildcard_enum_match_arm)]
 mod storage_tests;
@@ -455,7 +458,7 @@ impl Shard {
             }
         }
         if is_one_of_many {
-            self.tell_copies(effects);
+            self.collect_snapshot_reads(effects);
             self.ask_whether_leading(effects);
         } else {
             self.change_places(now, effects);
@@ -470,12 +473,13 @@ impl Shard {
             // It takes a checkpoint to make room of it: before appends are refused.
             self.hasten_trims();
         }
+        self.poll_log_retention();
         self.consider_checkpoint(now, effects);
         self.say_farewell(now, effects);
         self.prepare_segment(now, effects);
         self.mind_tables(now, effects);
         self.mind_tier(now, effects);
-        self.tell_copies(effects);
+        self.poll_snapshot_responses(now, effects);
         self.ask_whether_leading(effects);
         self.send_peers(now, effects);
         self.arm_timer(now, effects);

@@ -6,7 +6,10 @@
 //!                                                                  pieces of a checkpoint
 //! 18 wants records   stream u64, from_seq_num u64      19 records  likewise: those from there on are in the frames beside it
 //! 20 wants places    likewise: frames without records will do for what is in the tier
+//! 21 fetch ranges    count u16, (stream u64, from_seq_num u64, end_seq_num u64)*                    since protocol 7
+//! 22 ranges          first: stream u64, from_seq_num u64; count u16, unavailable: likewise*         since protocol 7
 //! cursor  1 start | 2 basins, behind name bytes (empty: all) | 3 tokens, behind id bytes (empty: all) | 4 streams, from place u64
+//!         | 5 chunks, index u64, position u64                                                       since protocol 7
 //! ```
 
 use bytes::Bytes;
@@ -46,7 +49,30 @@ pub enum Copy {
     WantsPlaces(StreamId, u64),
     /// These, in the frames. None: it is not there any more, or has none, or does not begin there.
     Records(StreamId, u64),
+    /// Requests the records of 1 to [`RANGES_MAX`] streams. Placeholders suffice for records that are in the tier.
+    FetchRanges(Vec<RecordRange>),
+    /// The response to [`Copy::FetchRanges`]. Its frames cover a prefix of each range, which may be empty.
+    Ranges {
+        /// The start of the first range of the request.
+        first: (StreamId, u64),
+        /// Streams that the sender cannot supply, each from this sequence number on.
+        unavailable: Vec<(StreamId, u64)>,
+    },
 }
+
+/// Consecutive records of one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordRange {
+    /// The stream.
+    pub stream: StreamId,
+    /// The first sequence number.
+    pub from: u64,
+    /// The sequence number after the last one.
+    pub end: u64,
+}
+
+/// The most ranges in one request.
+pub const RANGES_MAX: usize = 256;
 
 /// How far the copy of a group has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,15 +85,26 @@ pub enum Cursor {
     Tokens(Option<TokenId>),
     /// Streams from this place on.
     Streams(u64),
+    /// The same as [`Cursor::Start`], with one page of the chunk list instead of all of it.
+    Chunks {
+        /// The applied index at which the list was taken. Ignored on the first page, which takes a new list.
+        index: u64,
+        /// The position of the page's first chunk in that list.
+        position: u64,
+    },
 }
 
 impl Cursor {
+    /// The cursor that starts a snapshot.
+    pub const FIRST_PAGE: Self = Self::Chunks { index: 0, position: 0 };
+
     fn put(&self, w: &mut Writer) {
         match self {
             Self::Start => w.u8(1),
             Self::Basins(after) => w.u8(2).bytes(after.as_ref().map_or("", BasinName::as_str).as_bytes()),
             Self::Tokens(after) => w.u8(3).bytes(after.as_ref().map_or("", TokenId::as_str).as_bytes()),
             Self::Streams(place) => w.u8(4).u64(*place),
+            Self::Chunks { index, position } => w.u8(5).u64(*index).u64(*position),
         };
     }
 
@@ -83,12 +120,33 @@ impl Cursor {
                 id => Self::Tokens(Some(TokenId::try_from(id).map_err(|_| Malformed)?)),
             },
             4 => Self::Streams(r.u64()?),
+            5 => Self::Chunks { index: r.u64()?, position: r.u64()? },
             _ => return Err(Malformed),
         })
     }
 }
 
 impl PeerMessage {
+    /// Translates the message for a peer with a protocol version below 7. Returns `None` if it has no equivalent.
+    ///
+    /// The shard accepts the peer's responses to the translated requests, so it does not need to know peer versions.
+    #[must_use]
+    pub fn for_protocol_6(self) -> Option<Self> {
+        let Self::Copy(copy) = self else { return Some(self) };
+        Some(Self::Copy(match copy {
+            Copy::WantsRows(Cursor::Chunks { position: 0, .. }) => Copy::WantsRows(Cursor::Start),
+            Copy::FetchRanges(ranges) => ranges.first().map(|first| Copy::WantsPlaces(first.stream, first.from))?,
+            Copy::WantsRows(Cursor::Chunks { .. })
+            | Copy::Rows { from: Cursor::Chunks { .. }, .. }
+            | Copy::Ranges { .. } => return None,
+            Copy::WantsRows(_)
+            | Copy::Rows { .. }
+            | Copy::WantsRecords(..)
+            | Copy::WantsPlaces(..)
+            | Copy::Records(..) => copy,
+        }))
+    }
+
     /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -105,6 +163,19 @@ impl PeerMessage {
             Self::Copy(Copy::WantsRecords(stream, from)) => drop(w.u8(WANTS_RECORDS).u64(stream.0).u64(*from)),
             Self::Copy(Copy::WantsPlaces(stream, from)) => drop(w.u8(WANTS_PLACES).u64(stream.0).u64(*from)),
             Self::Copy(Copy::Records(stream, from)) => drop(w.u8(RECORDS).u64(stream.0).u64(*from)),
+            Self::Copy(Copy::FetchRanges(ranges)) => {
+                w.u8(FETCH_RANGES).u16(u16::try_from(ranges.len()).expect("at most RANGES_MAX"));
+                for range in ranges {
+                    w.u64(range.stream.0).u64(range.from).u64(range.end);
+                }
+            }
+            Self::Copy(Copy::Ranges { first, unavailable }) => {
+                w.u8(RANGES).u64(first.0.0).u64(first.1);
+                w.u16(u16::try_from(unavailable.len()).expect("at most RANGES_MAX"));
+                for (stream, from) in unavailable {
+                    w.u64(stream.0).u64(*from);
+                }
+            }
         }
         w.finish()
     }
@@ -131,6 +202,16 @@ impl PeerMessage {
             WANTS_RECORDS => Copy::WantsRecords(StreamId(r.u64()?), r.u64()?),
             WANTS_PLACES => Copy::WantsPlaces(StreamId(r.u64()?), r.u64()?),
             RECORDS => Copy::Records(StreamId(r.u64()?), r.u64()?),
+            FETCH_RANGES => {
+                let count = Some(usize::from(r.u16()?)).filter(|count| (1..=RANGES_MAX).contains(count));
+                let range = |_| Ok(RecordRange { stream: StreamId(r.u64()?), from: r.u64()?, end: r.u64()? });
+                Copy::FetchRanges((0..count.ok_or(Malformed)?).map(range).collect::<Result<_, Malformed>>()?)
+            }
+            RANGES => {
+                let first = (StreamId(r.u64()?), r.u64()?);
+                let unavailable = (0..r.u16()?).map(|_| Ok((StreamId(r.u64()?), r.u64()?)));
+                Copy::Ranges { first, unavailable: unavailable.collect::<Result<_, Malformed>>()? }
+            }
             _ => return Message::decode(bytes).map(Self::Consensus).map_err(|_| Malformed),
         };
         if r.is_empty() { Ok(Self::Copy(copy)) } else { Err(Malformed) }
@@ -142,6 +223,8 @@ const ROWS: u8 = 17;
 const WANTS_RECORDS: u8 = 18;
 const RECORDS: u8 = 19;
 const WANTS_PLACES: u8 = 20;
+const FETCH_RANGES: u8 = 21;
+const RANGES: u8 = 22;
 
 #[cfg(test)]
 mod tests {
@@ -156,11 +239,17 @@ mod tests {
             names.clone().prop_map(|name| Cursor::Basins(name.map(|name| BasinName::try_from(&*name).expect("valid")))),
             names.prop_map(|id| Cursor::Tokens(id.map(|id| TokenId::try_from(&*id).expect("valid")))),
             any::<u64>().prop_map(Cursor::Streams),
+            any::<(u64, u64)>().prop_map(|(index, position)| Cursor::Chunks { index, position }),
         ]
     }
 
     fn a_copy() -> impl Strategy<Value = Copy> {
+        let a_start = || any::<(u64, u64)>().prop_map(|(stream, from)| (StreamId(stream), from));
+        let a_range = (a_start(), any::<u64>()).prop_map(|((stream, from), end)| RecordRange { stream, from, end });
         prop_oneof![
+            prop::collection::vec(a_range, 1..4).prop_map(Copy::FetchRanges),
+            (a_start(), prop::collection::vec(a_start(), 0..4))
+                .prop_map(|(first, unavailable)| Copy::Ranges { first, unavailable }),
             a_cursor().prop_map(Copy::WantsRows),
             (a_cursor(), prop::option::of(a_cursor()), any::<u64>(), prop::collection::vec(any::<u8>(), 0..9))
                 .prop_map(|(from, next, applied_index, pieces)| Copy::Rows {

@@ -13,12 +13,14 @@ use bytes::Bytes;
 use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, ShardId, TokenId};
 use replication::HardState;
+use tiering::Chunk;
 
 use crate::event::{BasinInfo, CheckpointPart, Effect, Effects, Now, TokenChange};
 use crate::format::checkpoint::{
     ColdSegments, End, GroupRow, Head, PieceKind, Pieces, TieredSegments, next_piece, open,
 };
 use crate::format::chunk::{get_chunks, put_chunks};
+use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::log::writer::LogEnd;
 use crate::log::{Lsn, SegmentNo};
@@ -41,6 +43,8 @@ enum Stage {
     Idle,
     /// The file was begun.
     Begun,
+    /// The next page of the groups' chunk lists is next.
+    Chunks,
     /// Basins behind this one are next.
     Basins(Option<BasinName>),
     /// Access tokens behind this one are next.
@@ -57,6 +61,8 @@ enum Stage {
 #[derive(Debug)]
 pub(crate) struct Checkpoint {
     stage: Stage,
+    /// The chunk lists as they were when the groups' rows were written.
+    chunks: ChunkListEncoder,
     /// Where recovery begins with the one in the making.
     replay: LogEnd,
     /// Where recovery begins with the one in force: at the oldest extent that was in flight when it was begun.
@@ -88,9 +94,10 @@ pub(crate) enum Damage {
 }
 
 impl Checkpoint {
-    pub(crate) const fn new(last_begun: Lsn, damage: Damage) -> Self {
+    pub(crate) fn new(last_begun: Lsn, damage: Damage) -> Self {
         Self {
             stage: Stage::Idle,
+            chunks: ChunkListEncoder::default(),
             replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
             in_force: last_begun,
             basins_index: 0,
@@ -203,6 +210,7 @@ impl Shard {
                 }
                 CheckpointPart::Bytes(self.head())
             }
+            Stage::Chunks => CheckpointPart::Bytes(self.chunk_lists().into()),
             Stage::Basins(after) => CheckpointPart::Bytes(self.basins(after.as_ref())),
             Stage::Tokens(after) => CheckpointPart::Bytes(self.tokens(after.as_ref())),
             Stage::Rows(group, place) => CheckpointPart::Bytes(self.rows(group, place)),
@@ -240,6 +248,7 @@ impl Shard {
         self.checkpoint.owed_until_us = None;
         self.checkpoint.may_need_tier = true;
         self.checkpoint.stage = Stage::Idle;
+        self.checkpoint.chunks = ChunkListEncoder::default();
         self.checkpoint.last_begun.0 = self.checkpoint.last_begun.1;
         if self.checkpoint.damage == Damage::LeftBehind {
             self.checkpoint.damage = Damage::Replayed;
@@ -257,7 +266,7 @@ impl Shard {
         file.push(PieceKind::Cold, cold.encode());
         for group in &self.state.groups {
             file.push(PieceKind::Group, self.group_row(group).encode());
-            put_tiered(&mut file, group);
+            self.checkpoint.chunks.push(group.id, group.agreed.tiered.up_to, group.agreed.tiered.chunks.snapshot());
         }
         self.checkpoint.may_need_tier = !self.space.elsewhere().is_empty();
         if self.config.has_tier || self.checkpoint.may_need_tier {
@@ -265,13 +274,24 @@ impl Shard {
             let (through, elsewhere) = (self.tier.through().0, self.space.elsewhere().clone());
             file.push(PieceKind::TieredSegments, TieredSegments { through, elsewhere, ends }.encode());
         }
-        self.checkpoint.stage = if let Some(metadata) = self.state.group(GroupId::METADATA) {
+        if let Some(metadata) = self.state.group(GroupId::METADATA) {
             self.checkpoint.basins_index = self.state.groups[metadata].basins_age();
+        }
+        [&self.done(file)[..], &self.chunk_lists()].concat().into()
+    }
+
+    /// Encodes the next page of the chunk lists.
+    fn chunk_lists(&mut self) -> Vec<u8> {
+        let (part, processed_bytes) = self.checkpoint.chunks.next_part();
+        self.work.add((processed_bytes / BYTES) as u64);
+        self.checkpoint.stage = if !self.checkpoint.chunks.is_done() {
+            Stage::Chunks
+        } else if self.state.group(GroupId::METADATA).is_some() {
             Stage::Basins(None)
         } else {
             Stage::Rows(0, 0)
         };
-        self.done(file)
+        part
     }
 
     pub(crate) fn group_row(&self, group: &Group) -> GroupRow {
@@ -481,7 +501,10 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
             9 => get_rows(&mut p, &mut loaded.streams, Entries::Counted).map_err(damaged)?,
             8 => loaded.cold = ColdSegments::decode(payload).map_err(damaged)?,
             6 => get_tokens(&mut p, &mut loaded.tokens).map_err(damaged)?,
-            10 => loaded.tiered.push(get_tiered(&mut p).map_err(damaged)?),
+            10 => {
+                let (group, up_to, chunks) = get_tiered(&mut p).map_err(damaged)?;
+                loaded.tiered.push((group, Tiered { up_to, chunks: chunks.into_iter().collect() }));
+            }
             11 => loaded.tiered_segments = TieredSegments::decode(payload).map_err(damaged)?,
             _ => return Err("the checkpoint is of a newer version".into()),
         }
@@ -499,25 +522,21 @@ pub(crate) fn replay_end(head: &[u8]) -> Option<Lsn> {
     Head::decode(payload).ok().map(|head| head.replay.end)
 }
 
-/// Adds what a group has in the tier, if that is anything: without it older programs read the file, too.
-pub(crate) fn put_tiered(file: &mut Pieces, group: &Group) {
-    put_tiered_of(file, group.id, &group.agreed.tiered);
-}
-
-pub(crate) fn put_tiered_of(file: &mut Pieces, group: GroupId, Tiered { up_to, chunks }: &Tiered) {
-    if *up_to == 0 && chunks.is_empty() {
+/// Adds a piece with these chunks of a group, whose records are in the tier up to the entry `up_to`. A group that has
+/// never used the tier gets no piece.
+pub(crate) fn put_tiered(file: &mut Pieces, group: GroupId, up_to: u64, chunks: &[Chunk]) {
+    if up_to == 0 && chunks.is_empty() {
         return;
     }
     let mut w = Writer::new();
-    w.u32(group.0).u64(*up_to);
+    w.u32(group.0).u64(up_to);
     put_chunks(&mut w, chunks);
     file.push(PieceKind::Tiered, w);
 }
 
-/// Reads it back.
-pub(crate) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, Tiered), Malformed> {
-    let (group, up_to) = (GroupId(p.u32()?), p.u64()?);
-    Ok((group, Tiered { up_to, chunks: get_chunks(p)? }))
+/// Reads the payload that [`put_tiered`] wrote.
+pub(crate) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>), Malformed> {
+    Ok((GroupId(p.u32()?), p.u64()?, get_chunks(p)?))
 }
 
 pub(crate) fn get_rows(

@@ -3,7 +3,8 @@
 //! only what a row has not seen ([`Group::wants`]).
 //!
 //! ```text
-//! Lacks -> wants rows -> each row: wants records -> moved frames in the log -> durable -> in the index -> the row
+//! Lacks -> the chunk list, page by page
+//!       -> each page of rows: their records -> moved frames in the log -> durable -> in the index -> the rows
 //!       -> a checkpoint in force -> the consensus goes on behind the last entry that was applied when the first row was asked for
 //! ```
 //! From the first row until that checkpoint is in force nothing else of the group's log counts here, and it is no leader. Every entry that
@@ -13,22 +14,25 @@
 //! A copy that finds no room goes through the rest of the rows without their records: what is trimmed or deleted there goes here, too. Then the
 //! group stays as a crash would leave it, and the next has its turn, since it may be that one whose dead records fill the log.
 
+mod fetcher;
+mod response;
 mod source;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::mutation::planted;
 use model::{GroupId, Position, StreamId};
 use replication::{HardState, ReplicaId, Restored};
+use tiering::{Chunk, IndexedChunkList};
 
-use self::source::Asked;
+use self::fetcher::Fetcher;
+use self::source::Source;
 use crate::event::{BasinInfo, Effect, Effects, Now, PeerMessage, TokenChange};
 use crate::format::checkpoint::{GroupRow, PieceKind, next_piece};
 use crate::format::codec::{Malformed, Reader};
-use crate::format::extent::prove_from;
-use crate::format::frame::{FrameHeader, FrameKind};
+use crate::format::frame::FrameHeader;
 use crate::format::peer::{Copy, Cursor};
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::Shard;
@@ -37,6 +41,7 @@ use crate::shard::group::{Group, GroupLog, UNPLACED};
 use crate::shard::replay::batch_op;
 use crate::shard::state::Indexing;
 use crate::shard::tier::Tiered;
+use crate::shard::work::APPLIED;
 use crate::stream::catalog::{generation_of, place_of};
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::row::Entries;
@@ -46,9 +51,7 @@ use crate::stream::state::Stream;
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     made: Option<Copying>,
-    /// Reads for others, by the token of the answer.
-    answers: BTreeMap<u64, Asked>,
-    last_token: u64,
+    source: Source,
     /// The first segment with records that were copied since the last checkpoint was begun.
     unsaved: Option<SegmentNo>,
     /// The same of those before, until a checkpoint with them is in force.
@@ -69,9 +72,13 @@ struct Copying {
     group: usize,
     /// Whom it asks.
     of: ReplicaId,
-    /// What is asked, or nothing for now; and when to ask again.
-    asked: Option<Copy>,
+    /// The rows that were requested, if any.
+    asked: Option<Cursor>,
+    /// When to repeat the outstanding requests, unless a response arrives first.
     again_us: u64,
+    /// The pages of the chunk list that have arrived, and the consecutive timeouts of the request for the next one.
+    chunks: IndexedChunkList,
+    page_timeouts: u32,
     /// Answers in a row that were of no use.
     in_vain: u32,
     /// The last entry that was applied there when the copy was begun, and its term.
@@ -80,6 +87,10 @@ struct Copying {
     begins: Lsn,
     /// Rows that have come, each with its age.
     rows: VecDeque<(u64, Box<Stream>)>,
+    /// The records that those rows lack.
+    fetcher: Fetcher,
+    /// True once the records of those rows have been requested.
+    is_fetched: bool,
     /// Where they go on.
     next: Option<Cursor>,
     /// Frames that have come, until there is room for them.
@@ -173,14 +184,16 @@ impl Copies {
 
     /// What is being copied, in words for the simulator.
     pub(crate) fn doing(&self) -> String {
-        let Some(Copying { group, of, asked, in_vain, to, begins, rows, frames, written, state, .. }) = &self.made
+        let Some(Copying { group, of, asked, in_vain, to, begins, rows, fetcher, frames, written, state, .. }) =
+            &self.made
         else {
             return "nothing is copied".to_owned();
         };
         format!(
             "group {group} is copied to {to:?}, {state:?}, from {begins:?}; {asked:?} is asked of {of:?}, {in_vain} times in vain; {} rows, {} \
-             frames and {} written are left",
+             incomplete streams, {} frames and {} written are left",
             rows.len(),
+            fetcher.missing_count(),
             frames.len(),
             written.len()
         )
@@ -201,12 +214,16 @@ impl Copying {
         Self {
             group,
             of,
-            asked: Some(Copy::WantsRows(Cursor::Start)),
+            asked: Some(Cursor::FIRST_PAGE),
             again_us: 0,
+            chunks: IndexedChunkList::default(),
+            page_timeouts: 0,
             in_vain: 0,
             to: (0, 0),
             begins: Lsn(0),
             rows: VecDeque::new(),
+            fetcher: Fetcher::new(),
+            is_fetched: false,
             next: None,
             frames: VecDeque::new(),
             written: VecDeque::new(),
@@ -218,9 +235,36 @@ impl Copying {
     /// What is here of the row's place is not what was meant: its rows are asked for again, in a while.
     fn look_again(&mut self, now: Now, row: StreamId) {
         self.rows.clear();
-        self.asked = Some(Copy::WantsRows(Cursor::Streams(place_of(row).into())));
+        self.asked = Some(Cursor::Streams(place_of(row).into()));
         self.again_us = now.mono_us + PAUSE_US;
         self.in_vain += 1;
+    }
+
+    /// Requests the group's row and chunk list again. Streams that were copied stay where they are newer.
+    fn restart(&mut self) {
+        (self.asked, self.chunks, self.page_timeouts) = (Some(Cursor::FIRST_PAGE), IndexedChunkList::default(), 0);
+    }
+
+    /// Returns true if rows from this cursor are the response to the outstanding request.
+    fn awaits(&self, from: &Cursor) -> bool {
+        // A peer with protocol version 6 sends the whole chunk list instead of its first page.
+        self.asked.as_ref() == Some(if *from == Cursor::Start { &Cursor::FIRST_PAGE } else { from })
+    }
+
+    /// Prepares to repeat the outstanding requests, at the replica `next` where possible.
+    fn time_out(&mut self, next: ReplicaId) {
+        if matches!(self.asked, Some(Cursor::Chunks { position: 1.., .. })) {
+            // Only the sender of the first page has this version of the chunk list.
+            self.page_timeouts += 1;
+            if self.page_timeouts >= IN_VAIN_MAX {
+                self.restart();
+            }
+        } else if self.again_us > 0 {
+            self.of = next;
+        }
+        if self.fetcher.is_waiting() {
+            self.fetcher.time_out();
+        }
     }
 }
 
@@ -238,13 +282,11 @@ impl Shard {
             self.take_up_copy(now);
         }
         let Some(made) = &mut self.peers.copies.made else { return };
-        if now.mono_us >= made.again_us
-            && let Some(asked) = made.asked.clone()
-        {
-            if made.again_us > 0 {
-                made.of = self.config.voters.next_voting(made.of);
+        if now.mono_us >= made.again_us && (made.asked.is_some() || made.fetcher.is_waiting()) {
+            made.time_out(self.config.voters.next_voting(made.of));
+            if let Some(asked) = made.asked.clone() {
+                self.ask(now, asked, effects);
             }
-            self.ask(now, asked, effects);
         }
         self.copy_on(now, effects);
     }
@@ -286,12 +328,23 @@ impl Shard {
         self.state.groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.undead = None);
     }
 
-    fn ask(&mut self, now: Now, asked: Copy, effects: &mut Effects) {
+    fn ask(&mut self, now: Now, asked: Cursor, effects: &mut Effects) {
         let Some(made) = &mut self.peers.copies.made else { return };
         let (of, group) = (made.of, made.group);
         made.asked = Some(asked.clone());
         made.again_us = now.mono_us + AGAIN_US;
-        self.tell(of, group, asked, Vec::new(), effects);
+        self.tell(of, group, Copy::WantsRows(asked), Vec::new(), effects);
+    }
+
+    /// Fills the window of requests for records. Frames that wait for the disk hold it back (backpressure).
+    fn request_records(&mut self, now: Now, effects: &mut Effects) {
+        while let Some(made) = self.peers.copies.made.as_mut().filter(|made| made.frames.is_empty())
+            && let Some(ranges) = made.fetcher.next_request(now.mono_us)
+        {
+            made.again_us = now.mono_us + AGAIN_US;
+            let (of, group) = (made.of, made.group);
+            self.tell(of, group, Copy::FetchRanges(ranges), Vec::new(), effects);
+        }
     }
 
     fn tell(&self, to: ReplicaId, group: usize, message: Copy, frames: Vec<Bytes>, effects: &mut Effects) {
@@ -302,20 +355,20 @@ impl Shard {
     /// Goes on with what has come, until something is missing.
     pub(crate) fn copy_on(&mut self, now: Now, effects: &mut Effects) {
         self.write_copied(now, effects);
+        self.request_records(now, effects);
         loop {
             let Some(made) = &mut self.peers.copies.made else { return };
-            let group = made.group;
+            let (group, is_fetched) = (made.group, made.is_fetched);
+            let is_receiving = made.asked.is_some() || made.fetcher.missing_count() > 0;
             match made.state {
-                CopyState::NotYet if made.asked.is_some() || !made.frames.is_empty() || !made.written.is_empty() => {
-                    return;
-                }
+                CopyState::NotYet if is_receiving || !made.frames.is_empty() || !made.written.is_empty() => return,
                 CopyState::NotYet => {}
                 CopyState::Complete | CopyState::Checkpoint => return,
                 CopyState::InForce => return self.go_on_behind_copy(group),
             }
             let Some((age, row)) = made.rows.pop_front() else {
                 return match (made.next.take(), made.short_since_us) {
-                    (Some(next), _) => self.ask(now, Copy::WantsRows(next), effects),
+                    (Some(next), _) => self.ask(now, next, effects),
                     (None, Some(since_us)) => self.put_copy_aside(now, group, since_us),
                     (None, None) => self.copied(now, group, effects),
                 };
@@ -327,23 +380,43 @@ impl Shard {
                     self.peers.copies.moves_on();
                 }
                 Found::Lacks(_) if !self.has_room_to_copy(now) => self.peers.copies.moves_on(),
-                Found::Lacks(from) => {
-                    let wanted = Copy::WantsPlaces(row.id, from);
-                    self.peers.copies.made.as_mut().expect("just seen").rows.push_front((age, row));
-                    return self.ask(now, wanted, effects);
-                }
+                Found::Lacks(_) if !is_fetched => return self.fetch_records(now, group, (age, row), false, effects),
                 Found::Behind if self.peers.copies.is_stuck() => {
                     // Whoever was further is gone, and whoever leads may need this replica to get there.
-                    self.do_copied(now, group, &ControlOp::PurgeStream { id: row.id }, effects);
-                    self.forget_gathered((self.state.groups[group].id, row.id));
-                    self.peers.copies.made.as_mut().expect("just seen").rows.push_front((age, row));
+                    return self.fetch_records(now, group, (age, row), true, effects);
                 }
-                Found::Behind => {
+                // The row is outdated: the sender no longer has its stream, or is behind this replica.
+                Found::Lacks(_) | Found::Behind => {
                     let made = self.peers.copies.made.as_mut().expect("just seen");
                     return made.look_again(now, row.id);
                 }
             }
         }
+    }
+
+    /// Requests the missing records of `first` and of all remaining rows of its page. With `purges`, streams that are
+    /// newer here than their rows are copied again from the start.
+    fn fetch_records(&mut self, now: Now, at: usize, first: (u64, Box<Stream>), purges: bool, effects: &mut Effects) {
+        let Some(made) = &mut self.peers.copies.made else { return };
+        let mut rows = std::mem::take(&mut made.rows);
+        rows.push_front(first);
+        let mut missing = Vec::new();
+        for (age, row) in &rows {
+            let mut found = self.begin_row(now, at, *age, row, effects);
+            if purges && matches!(found, Found::Behind) {
+                self.do_copied(now, at, &ControlOp::PurgeStream { id: row.id }, effects);
+                self.forget_gathered((self.state.groups[at].id, row.id));
+                found = self.begin_row(now, at, *age, row, effects);
+            }
+            if let Found::Lacks(from) = found {
+                missing.push((row.id, from, row.tail));
+            }
+        }
+        let has_room = self.has_room_to_copy(now);
+        let Some(made) = &mut self.peers.copies.made else { return };
+        missing.into_iter().filter(|_| has_room).for_each(|(id, from, tail)| made.fetcher.add(id, from, tail));
+        (made.rows, made.is_fetched) = (rows, true);
+        self.copy_on(now, effects);
     }
 
     /// Whether the copy takes records. Once it has left some out it takes no more.
@@ -353,20 +426,36 @@ impl Shard {
         if !has_log {
             made.short_since_us.get_or_insert(now.mono_us);
             made.frames.clear();
+            made.fetcher.clear();
         }
         made.short_since_us.is_none()
     }
 
-    /// Somebody has answered: whoever it is, if that is the question.
-    fn copy_came(&mut self, now: Now, copy: Copy, frames: &Bytes, effects: &mut Effects) -> Option<()> {
+    /// Handles a response from any replica. Returns `None` if the response is of no use.
+    fn copy_came(
+        &mut self,
+        now: Now,
+        sender: ReplicaId,
+        (copy, frames): (Copy, &Bytes),
+        effects: &mut Effects,
+    ) -> Option<()> {
         let made = self.peers.copies.made.as_mut()?;
         let group = made.group;
         match copy {
-            Copy::Rows { from, next, applied_index, pieces } if made.asked == Some(Copy::WantsRows(from.clone())) => {
+            Copy::Rows { from, next, applied_index, pieces } if made.awaits(&from) => {
                 let came = Came::of(&pieces, self.state.groups[group].id).ok()?;
+                made.page_timeouts = 0;
+                if let Some(next @ Cursor::Chunks { .. }) = next {
+                    made.chunks.extend(came.chunks);
+                    made.of = sender;
+                    self.ask(now, next, effects);
+                    return Some(());
+                }
+                // The snapshot starts when the last page of the chunk list arrives.
+                let from = if matches!(from, Cursor::Chunks { .. }) { Cursor::Start } else { from };
                 // Whoever was asked is behind the one before; or a checkpoint is being made that takes the group for whole.
                 let is_late = match from {
-                    Cursor::Start => self.checkpoint.is_being_made(),
+                    Cursor::Start | Cursor::Chunks { .. } => self.checkpoint.is_being_made(),
                     Cursor::Basins(Some(_)) | Cursor::Tokens(_) => applied_index < self.state.groups[group].basins_to,
                     Cursor::Basins(None) | Cursor::Streams(_) => applied_index < made.to.0,
                 };
@@ -375,9 +464,9 @@ impl Shard {
                 if is_late || came.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
                     made.again_us = now.mono_us + PAUSE_US;
                     made.in_vain += 1;
-                    if made.in_vain >= IN_VAIN_MAX {
-                        // Whoever was further is gone: what came of it stays where it is newer.
-                        made.asked = Some(Copy::WantsRows(Cursor::Start));
+                    if made.in_vain >= IN_VAIN_MAX && from != Cursor::Start {
+                        // The replica that was further is gone.
+                        made.restart();
                     }
                     return None;
                 }
@@ -385,32 +474,37 @@ impl Shard {
                 made.next = next;
                 self.take_rows(now, group, &from, (applied_index, came), effects);
             }
-            Copy::Records(stream, first) if made.asked == Some(Copy::WantsPlaces(stream, first)) => {
-                let (proved, _) = prove_from(frames, 0).ok()?;
-                let mut next = first;
-                for (frame, payload, _) in &proved {
-                    // What commands did is in the row.
-                    let is_meant = frame.kind == FrameKind::Moved && (frame.flags == 0 || frame.is_gap());
-                    let is_next = |op: &BatchOp| op.stream == stream && op.first.seq_num == next;
-                    let op = batch_op(frame, payload, 0).filter(|op| is_meant && is_next(op))?;
-                    next = Some(op.end.seq_num).filter(|end| *end > next)?;
-                }
-                let frames = proved.iter().map(|(frame, payload, _)| (*frame, frames.slice_ref(payload)));
-                made.frames.extend(frames);
-                made.asked = None;
-                if proved.is_empty() {
-                    made.look_again(now, stream);
-                } else {
-                    made.in_vain = 0;
-                }
+            Copy::Ranges { first, unavailable } => self.take_records(now, first, &unavailable, frames)?,
+            // A peer with protocol version 6 responds to the first range of a request only.
+            Copy::Records(stream, from) => {
+                let unavailable = frames.is_empty().then_some((stream, from));
+                self.take_records(now, (stream, from), unavailable.as_slice(), frames)?;
             }
             Copy::WantsRows(_)
             | Copy::Rows { .. }
             | Copy::WantsRecords(..)
             | Copy::WantsPlaces(..)
-            | Copy::Records(..) => return None,
+            | Copy::FetchRanges(_) => return None,
         }
         self.copy_on(now, effects);
+        Some(())
+    }
+
+    /// Queues the frames of a response for the log. Returns `None` if they are unexpected or corrupt.
+    fn take_records(
+        &mut self,
+        now: Now,
+        first: (StreamId, u64),
+        unavailable: &[(StreamId, u64)],
+        frames: &Bytes,
+    ) -> Option<()> {
+        let made = self.peers.copies.made.as_mut().filter(|made| made.fetcher.missing_count() > 0)?;
+        let frames = made.fetcher.take_frames(self.state.groups[made.group].id, frames)?;
+        made.fetcher.complete(now.mono_us, first, unavailable);
+        if !frames.is_empty() {
+            (made.in_vain, made.again_us) = (0, now.mono_us + AGAIN_US);
+        }
+        made.frames.extend(frames);
         Some(())
     }
 
@@ -430,7 +524,7 @@ impl Shard {
             *rows_to = (*rows_to).max(age);
         }
         match from {
-            Cursor::Start => {
+            Cursor::Start | Cursor::Chunks { .. } => {
                 // What is here in part is made whole with any leader's: it may need this replica to get further, and has in its log what
                 // is newer here.
                 let helps = |group: &GroupRow| group.applied_index > *applied_index || *is_partial;
@@ -442,7 +536,8 @@ impl Shard {
                 *is_partial = true;
                 made.begins = if self.writer.has_frames() { UNPLACED } else { self.writer.end() };
                 made.to = (group.applied_index, group.applied_term);
-                agreed.tiered = came.tiered;
+                made.chunks.extend(came.chunks);
+                agreed.tiered = Tiered { up_to: came.tiered_up_to, chunks: std::mem::take(&mut made.chunks) };
                 agreed.catalog.skip_generations(group.generation);
                 ops.extend(group.dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));
             }
@@ -476,7 +571,7 @@ impl Shard {
                 if made.next.is_none() && end < agreed.catalog.places() {
                     made.next = Some(Cursor::Streams(end as u64));
                 }
-                made.rows = came.rows.into();
+                (made.rows, made.is_fetched) = (came.rows.into(), false);
                 for id in gone.into_iter().filter(|id| !ids.contains(id)) {
                     ops.push(ControlOp::PurgeStream { id });
                 }
@@ -506,10 +601,12 @@ impl Shard {
     fn begin_row(&mut self, now: Now, at: usize, age: u64, row: &Stream, effects: &mut Effects) -> Found {
         let catalog = &self.state.groups[at].agreed.catalog;
         let namesake = catalog.find(row.basin, &row.name).filter(|id| *id != row.id);
+        // After a restart, a stream that was copied in part has the age of its group, so that age proves nothing.
+        let is_current = |stream: &Stream| stream.as_of >= age && stream.as_of > self.state.groups[at].applied_index;
         if catalog.is_dropped(row.basin)
             || self.state.is_gone(row.basin)
             || namesake.is_some_and(|id| generation_of(id) > generation_of(row.id))
-            || catalog.get(row.id).is_some_and(|stream| stream.as_of >= age)
+            || catalog.get(row.id).is_some_and(is_current)
         {
             return Found::Here;
         }
@@ -569,6 +666,7 @@ impl Shard {
             let put = self.writer.open().put_bytes(header, &payload);
             let op = batch_op(&put.header, &payload, put.offset as usize).expect("looked at when it came");
             made.written.push_back((UNPLACED, op));
+            self.stage.ops_count += 1;
         }
     }
 
@@ -584,6 +682,7 @@ impl Shard {
             let indexing = Indexing { geometry: self.geometry, window_bytes: 0, left: self.tables.left() };
             let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
             let change = self.state.apply_batch(at, index, &op, extent.plus(op.offset.into()), indexing);
+            self.work.add(APPLIED);
             self.peers.copies.unsaved.get_or_insert(self.geometry.segment(extent));
             self.state.ends.note(self.geometry.segment(extent), at, None);
             self.carry(group, change, now.mono_us, effects);
@@ -638,7 +737,8 @@ pub(crate) struct Came {
     pub(crate) basins: Vec<(BasinInfo, Option<u64>)>,
     tokens: Vec<TokenChange>,
     pub(crate) rows: Vec<(u64, Box<Stream>)>,
-    tiered: Tiered,
+    tiered_up_to: u64,
+    chunks: Vec<Chunk>,
 }
 
 impl Came {
@@ -650,7 +750,7 @@ impl Came {
             if kind == PieceKind::Group as u8 {
                 came.group = Some(GroupRow::decode(payload)?).filter(|row| row.id == group);
             } else if kind == PieceKind::Tiered as u8 {
-                came.tiered = get_tiered(&mut p)?.1;
+                (_, came.tiered_up_to, came.chunks) = get_tiered(&mut p)?;
             } else if kind == PieceKind::Basins as u8 {
                 (_, came.last_basin_id) = (p.u64()?, p.u64()?);
                 came.known_basin_id.get_or_insert(came.last_basin_id);

@@ -68,7 +68,7 @@ impl Shard {
 
     /// Whether something waits that needs no event but a turn.
     pub(crate) fn is_behind(&self) -> bool {
-        self.writer.has_durable() || !self.woken.is_empty()
+        self.writer.has_durable() || !self.woken.is_empty() || self.has_snapshot_reads_to_start()
     }
 
     /// The planted bug [`Mutation::AckBeforeDurable`].

@@ -32,6 +32,7 @@ use crate::shard::fate::Fates;
 use crate::shard::group::{Group, LogEntry, Spans, UNPLACED};
 use crate::shard::handover::Handover;
 use crate::shard::kept::sift;
+use crate::shard::log_retention::LogRetention;
 use crate::shard::own_disk::OwnDisk;
 use crate::shard::read::Waiting;
 use crate::shard::replay::op_of;
@@ -66,6 +67,7 @@ pub(crate) struct Peers {
     pub(crate) fates: Fates,
     pub(crate) handover: Handover,
     pub(crate) own_disk: OwnDisk,
+    pub(crate) retention: LogRetention,
     pub(crate) shortages: Shortages,
 }
 
@@ -108,6 +110,7 @@ impl Peers {
             fates: Fates::default(),
             handover: Handover::default(),
             own_disk: OwnDisk::default(),
+            retention: LogRetention::default(),
             shortages: Shortages::default(),
         }
     }

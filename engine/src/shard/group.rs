@@ -293,6 +293,11 @@ impl GroupLog {
         kept.or_else(|| Some(self.next.get(behind(self.next.front()?.index)?)?.submitted_us))
     }
 
+    /// Returns the extent of the applied entry with this index, or else of the next entry that has been written.
+    pub(crate) fn lsn_from(&self, index: u64) -> Option<Lsn> {
+        self.kept.first_from(index).map(|kept| kept.lsn).or_else(|| self.first_lsn()).filter(|lsn| *lsn != UNPLACED)
+    }
+
     /// The oldest extent with an entry that is not applied.
     pub(crate) fn first_lsn(&self) -> Option<Lsn> {
         self.next.front().map(|entry| entry.lsn)

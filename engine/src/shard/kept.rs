@@ -42,6 +42,10 @@ impl Kept {
         self.entries.drain(..(self.entries.len() + 1).saturating_sub(entries_max.max(1)));
         self.first_index = index - self.entries.len() as u64;
         self.entries.push_back(entry);
+        // Retention for a snapshot can grow the buffer far beyond its usual size.
+        if self.entries.capacity() > 4 * self.entries.len().max(4096) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
     }
 
     pub(crate) fn get(&self, head: &EntryHead) -> Option<&Written> {

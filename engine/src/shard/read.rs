@@ -426,7 +426,7 @@ impl Shard {
 
     fn fetch(&mut self, mut read: PendingRead, piece: Piece, effects: &mut Effects) {
         let segment = self.geometry.segment(piece.base);
-        if self.config.has_tier && segment <= self.tier.through() && self.tells_places(&mut read, effects) {
+        if self.config.has_tier && segment <= self.tier.through() && self.send_placeholders(&mut read) {
             return;
         }
         if self.config.has_tier && !self.space.has(segment) {

@@ -22,10 +22,9 @@ use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::read::cut::row_of;
 use crate::read::whole;
 use crate::shard::ShardConfig;
-use crate::shard::checkpoint::put_tiered_of;
+use crate::shard::checkpoint::put_tiered;
 use crate::shard::copy::Came;
 use crate::shard::restore::gaps::Gaps;
-use crate::shard::tier::Tiered;
 use crate::stream::catalog::{generation_of, place_of};
 use crate::stream::index::{Cold, StreamIndex};
 use crate::stream::op::basins_payload;
@@ -198,7 +197,7 @@ pub fn restore(
         // What another one has as well is not needed.
         all.retain(|chunk| elsewhere.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
-        put_tiered_of(&mut file, id, &Tiered { up_to: index, chunks: all });
+        put_tiered(&mut file, id, index, &all);
     }
     file.push(PieceKind::TieredSegments, TieredSegments { through: last.0, elsewhere, ends: BTreeMap::new() }.encode());
     let mut end = Pieces::default();

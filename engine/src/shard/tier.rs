@@ -24,7 +24,7 @@ use model::GroupId;
 use model::mutation::{Mutation, planted};
 use smallvec::SmallVec;
 use table::{Key, Row};
-use tiering::{Change, Chunk, ChunkId};
+use tiering::{Change, Chunk, ChunkId, IndexedChunkList};
 
 use crate::event::{Effect, Effects, Now};
 use crate::format::frame::FrameHeader;
@@ -45,11 +45,11 @@ use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
 /// What a group has in the tier, as its replicas agree.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct Tiered {
     /// Records of entries up to this one are in chunks, or were trimmed.
     pub(crate) up_to: u64,
-    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) chunks: IndexedChunkList,
 }
 
 /// Up to which entry each group has anything in each segment, by the group's position.
@@ -236,13 +236,7 @@ impl Group {
     /// Applies what a leader has done in the tier.
     pub(crate) fn change_chunks(&mut self, put: Option<Chunk>, up_to: u64, gone: &[ChunkId]) {
         let tiered = &mut self.agreed.tiered;
-        let mut at = tiered.chunks.len();
-        if !gone.is_empty() {
-            at = tiered.chunks.iter().position(|chunk| gone.contains(&chunk.id)).unwrap_or(at);
-            tiered.chunks.retain(|chunk| !gone.contains(&chunk.id));
-        }
-        let at = at.min(tiered.chunks.len());
-        tiered.chunks.splice(at..at, put);
+        tiered.chunks.replace(gone, put);
         tiered.up_to = tiered.up_to.max(up_to);
     }
 }
@@ -257,7 +251,7 @@ impl Shard {
     pub(crate) fn show_chunks(&self, at: usize, effects: &mut Effects) {
         if self.config.has_tier {
             let Group { id, agreed, .. } = &self.state.groups[at];
-            effects.push(Effect::Tier(TierJob::Know(*id, Change::All(agreed.tiered.chunks.clone()))));
+            effects.push(Effect::Tier(TierJob::Know(*id, Change::All(agreed.tiered.chunks.iter().copied().collect()))));
         }
     }
 

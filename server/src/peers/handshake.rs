@@ -77,6 +77,8 @@ impl Protocols {
     pub(crate) const TERSE: u16 = 5;
     /// The first version with [`engine::event::Op::Probe`].
     pub(crate) const PROBE: u16 = 7;
+    /// The first version whose snapshots batch streams and page the chunk list.
+    pub(crate) const BATCHED_SNAPSHOTS: u16 = 7;
 
     /// The latest that both speak.
     #[must_use]

@@ -46,6 +46,13 @@ impl Links {
     pub(crate) fn post(&self, to: ReplicaId, mail: Mail) {
         let is_taken = |line: &Outbox| !matches!(mail, Mail::Group(group, _) if line.lacks(group));
         if let Some(line) = self.mail.get(&to).filter(|line| line.is_open() && is_taken(line)) {
+            let mail = match mail {
+                Mail::Replica(group, message, frames) if line.protocol.get() < Protocols::BATCHED_SNAPSHOTS => {
+                    let Some(message) = message.for_protocol_6() else { return };
+                    Mail::Replica(group, message, frames)
+                }
+                Mail::Replica(..) | Mail::Group(..) | Mail::Replicas(_) => mail,
+            };
             line.post(Line::Mail(mail).pack());
         }
     }

@@ -1,32 +1,59 @@
-//! The side that is copied: it answers with rows as they are now, and with records that it reads as for any reader.
+//! The sender's side of a snapshot. It serves rows as they are now, and reads records like any other reader.
 
-use std::iter::once;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::{BasinName, Failure, GroupId, Position, Rejected, StreamId};
+use model::{BasinName, GroupId, Position, StreamId};
 use replication::ReplicaId;
+use tiering::{Chunk, ChunkList};
 
 use super::PLACES;
-use crate::event::{Effects, Now, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
-use crate::format::checkpoint::{PieceKind, Pieces};
+use super::response::{RequestKind, Response};
+use crate::event::{Effects, Now, Read, ReadLimits, ReadStart, ReplyTo, Target};
+use crate::format::checkpoint::{GroupRow, PieceKind, Pieces};
+use crate::format::chunk_list::PAGE_CHUNKS;
 use crate::format::frame::{FrameHeader, FrameKind, TIERED};
-use crate::format::peer::{Copy, Cursor};
-use crate::read::whole::frames_between;
+use crate::format::peer::{Copy, Cursor, RecordRange};
 use crate::shard::Shard;
 use crate::shard::checkpoint::put_tiered;
 use crate::shard::read::PendingRead;
+use crate::shard::work::{BYTES, READ, StepKind};
 use crate::stream::index::IndexEntry;
 use crate::stream::row::put_row_to_copy;
 
-/// Who wants which records.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Asked {
-    by: ReplicaId,
-    group: usize,
-    stream: StreamId,
-    from: u64,
-    /// Of what is in the tier he wants to know the place only.
-    takes_places: bool,
+/// The requests of other replicas that this shard is serving.
+#[derive(Debug, Default)]
+pub(super) struct Source {
+    /// By an ID: the recipient, the position of the group, and the response.
+    responses: BTreeMap<u64, (ReplicaId, usize, Response)>,
+    /// Outstanding reads by their token: the ID of the response, and the position of the part in it.
+    reads: BTreeMap<u64, (u64, usize)>,
+    last_id: u64,
+    /// The head that each replica is paging through. A shard installs one snapshot at a time.
+    heads: BTreeMap<ReplicaId, Head>,
+}
+
+/// The part of a snapshot that must be exact at the snapshot's index, because replay does not skip changes to it.
+#[derive(Debug)]
+struct Head {
+    row: GroupRow,
+    tiered_up_to: u64,
+    chunks: ChunkList,
+}
+
+impl Source {
+    /// Returns a response that may start a read. Each may have one read outstanding, whatever the others have.
+    fn next_to_read(&self, now_us: u64) -> Option<u64> {
+        let has_slot = |response: &Response| response.is_idle() || self.reads.len() < READS_MAX;
+        let mut responses = self.responses.iter();
+        responses.find(|(_, (.., response))| has_slot(response) && response.wants_read(now_us)).map(|(id, _)| *id)
+    }
+
+    /// Ends the read with this token. Returns its response, and the position of its part.
+    fn end_read(&mut self, token: u64) -> Option<(&mut Response, usize)> {
+        let (id, part) = self.reads.remove(&token)?;
+        Some((&mut self.responses.get_mut(&id)?.2, part))
+    }
 }
 
 impl Shard {
@@ -43,47 +70,86 @@ impl Shard {
             self.borrowed((at, stream, first), frames, effects);
         }
         let is_exact = self.state.groups[at].is_exact();
+        let open_range = |stream, from| vec![RecordRange { stream, from, end: u64::MAX }];
         match copy {
             Copy::WantsRows(cursor) if is_exact => self.tell_rows(from, at, cursor, effects),
-            Copy::WantsRecords(stream, first) | Copy::WantsPlaces(stream, first) if is_exact => {
-                let takes_places = matches!(copy, Copy::WantsPlaces(..));
-                self.tell_records(now, Asked { by: from, group: at, stream, from: first, takes_places }, effects);
+            Copy::FetchRanges(ranges) if is_exact => self.begin_response(now, (from, at), RequestKind::Ranges, ranges),
+            Copy::WantsPlaces(stream, first) if is_exact => {
+                self.begin_response(now, (from, at), RequestKind::Places, open_range(stream, first));
             }
-            Copy::WantsRows(_) | Copy::WantsRecords(..) | Copy::WantsPlaces(..) => {}
-            Copy::Rows { .. } | Copy::Records(..) if self.peers.copies.is_of(at) => {
+            Copy::WantsRecords(stream, first) if is_exact => {
+                self.begin_response(now, (from, at), RequestKind::Records, open_range(stream, first));
+            }
+            Copy::WantsRows(_) | Copy::FetchRanges(_) | Copy::WantsRecords(..) | Copy::WantsPlaces(..) => {}
+            Copy::Rows { .. } | Copy::Records(..) | Copy::Ranges { .. } if self.peers.copies.is_of(at) => {
                 // What comes late, or twice, is none that is waited for.
-                let _ = self.copy_came(now, copy, frames, effects);
+                let _ = self.copy_came(now, from, (copy, frames), effects);
             }
-            Copy::Rows { .. } | Copy::Records(..) => {}
+            Copy::Rows { .. } | Copy::Records(..) | Copy::Ranges { .. } => {}
         }
     }
 
     fn tell_rows(&mut self, to: ReplicaId, at: usize, from: Cursor, effects: &mut Effects) {
-        // A leader goes on behind what it knows to be there, and never back: the copy must not end before that. The leader itself has
-        // applied more, or nothing would have to be copied.
-        if from == Cursor::Start && !self.state.groups[at].replica.is_leader() {
-            return;
+        if matches!(from, Cursor::Start | Cursor::Chunks { .. }) {
+            return self.send_head(to, at, from, effects);
         }
-        let Some((mut pieces, next)) = self.rows_from(at, &from) else { return };
-        if from != Cursor::Start {
-            // In which term they are so.
-            let mut head = Pieces::default();
-            head.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
-            pieces = [head.finish(), pieces].concat().into();
-        }
+        self.peers.copies.source.heads.remove(&to);
+        let Some((rows, next)) = self.rows_from(at, &from) else { return };
+        // The group's row tells the receiver in which term the rows were read.
+        let mut head = Pieces::default();
+        head.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
+        let pieces = [head.finish(), rows].concat().into();
         let applied_index = self.state.groups[at].applied_index;
         self.tell(to, at, Copy::Rows { from, next, applied_index, pieces }, Vec::new(), effects);
     }
 
+    /// Sends the group's row with a page of its chunk list, or with the whole list for [`Cursor::Start`].
+    fn send_head(&mut self, to: ReplicaId, at: usize, from: Cursor, effects: &mut Effects) {
+        // A leader goes on behind what it knows to be there, and never back: the copy must not end before that. The leader itself has
+        // applied more, or nothing would have to be copied.
+        let group = &self.state.groups[at];
+        if !group.replica.is_leader() {
+            return;
+        }
+        let (index, position, chunks_max) = if let Cursor::Chunks { index, position } = from {
+            (index, usize::try_from(position).unwrap_or(usize::MAX), PAGE_CHUNKS)
+        } else {
+            (0, 0, UNPAGED_CHUNKS_MAX)
+        };
+        let (id, tiered) = (group.id, &group.agreed.tiered);
+        if position == 0 {
+            let head =
+                Head { row: self.group_row(group), tiered_up_to: tiered.up_to, chunks: tiered.chunks.snapshot() };
+            self.peers.copies.source.heads.insert(to, head);
+            self.retain_log_for(at, to);
+        }
+        let is_meant = |head: &&Head| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
+        let Some(head) = self.peers.copies.source.heads.get(&to).filter(is_meant) else { return };
+        let (applied_index, end) = (head.row.applied_index, position.saturating_add(chunks_max));
+        let next = match (end < head.chunks.len(), &from) {
+            (false, _) => first_rows(id),
+            // The list does not fit into a message. The receiver can install this snapshot once it is upgraded.
+            (true, Cursor::Start) => return,
+            (true, _) => Cursor::Chunks { index: applied_index, position: end as u64 },
+        };
+        let page: Vec<Chunk> = head.chunks.iter_from(position).take(chunks_max).copied().collect();
+        let mut pieces = Pieces::default();
+        pieces.push(PieceKind::Group, head.row.encode());
+        put_tiered(&mut pieces, id, head.tiered_up_to, &page);
+        let pieces = pieces.finish();
+        self.work.add((pieces.len() / BYTES) as u64);
+        self.tell(to, at, Copy::Rows { from, next: Some(next), applied_index, pieces }, Vec::new(), effects);
+    }
+
     /// What a group agrees on, from here on: some pieces, and where they go on. `None` where the group has nothing of the kind.
+    /// The chunk list is not included.
     pub(crate) fn rows_from(&mut self, at: usize, from: &Cursor) -> Option<(Bytes, Option<Cursor>)> {
         let is_metadata = self.state.groups[at].id == GroupId::METADATA;
         let mut file = Pieces::default();
         let next = match from {
             Cursor::Start => {
                 file.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
-                put_tiered(&mut file, &self.state.groups[at]);
-                Some(if is_metadata { Cursor::Basins(None) } else { Cursor::Streams(0) })
+                Some(first_rows(self.state.groups[at].id))
             }
             Cursor::Basins(after) if is_metadata => {
                 let age = self.state.groups[at].basins_age();
@@ -99,94 +165,138 @@ impl Shard {
                 let places = place..place.saturating_add(PLACES);
                 self.put_rows(&mut file, at, places, put_row_to_copy).map(|next| Cursor::Streams(next as u64))
             }
-            Cursor::Basins(_) | Cursor::Tokens(_) => return None,
+            Cursor::Basins(_) | Cursor::Tokens(_) | Cursor::Chunks { .. } => return None,
         };
         Some((file.finish(), next))
     }
 
-    fn tell_records(&mut self, now: Now, asked: Asked, effects: &mut Effects) {
-        let Asked { by, group, stream: id, from, .. } = asked;
-        let stream = self.state.groups[group].agreed.catalog.get(id);
-        let Some(stream) = stream.filter(|stream| (stream.trim_point..stream.tail.seq_num).contains(&from)) else {
-            return self.tell(by, group, Copy::Records(id, from), Vec::new(), effects);
-        };
-        if self.peers.copies.answers.len() >= ANSWERS_MAX {
+    fn begin_response(&mut self, now: Now, (to, at): (ReplicaId, usize), kind: RequestKind, ranges: Vec<RecordRange>) {
+        let source = &mut self.peers.copies.source;
+        if source.responses.len() < RESPONSES_MAX {
+            source.last_id += 1;
+            let response = Response::new(kind, self.state.groups[at].id, ranges, now.mono_us);
+            source.responses.insert(source.last_id, (to, at, response));
+        }
+    }
+
+    /// Starts reads for other replicas as far as this step has work left, and sends the responses that are complete.
+    pub(crate) fn poll_snapshot_responses(&mut self, now: Now, effects: &mut Effects) {
+        if self.peers.copies.source.responses.is_empty() {
             return;
         }
+        self.collect_snapshot_reads(effects);
+        // The budget of a checkpoint step has no room for a read.
+        while self.work.last().0 != StepKind::Checkpoint
+            && self.work.units() < READING_WORK_MAX
+            && let Some(id) = self.peers.copies.source.next_to_read(now.mono_us)
+        {
+            self.start_snapshot_read(now, id, effects);
+            self.collect_snapshot_reads(effects);
+        }
+        let is_complete = |response: &Response| response.is_idle() && !response.wants_read(now.mono_us);
+        let responses = &mut self.peers.copies.source.responses;
+        let complete: Vec<_> = responses.extract_if(.., |_, (.., response)| is_complete(response)).collect();
+        for (_, (to, at, response)) in complete {
+            if let Some((message, frames)) = response.finish() {
+                self.tell(to, at, message, frames, effects);
+            }
+        }
+    }
+
+    /// Returns true if reads for other replicas wait only for a step with work left.
+    pub(crate) fn has_snapshot_reads_to_start(&self) -> bool {
+        self.peers.copies.source.next_to_read(self.peers.step_us).is_some()
+    }
+
+    /// Moves the replies to reads for other replicas from `effects` into their responses.
+    pub(crate) fn collect_snapshot_reads(&mut self, effects: &mut Effects) {
+        let source = &mut self.peers.copies.source;
+        if source.reads.is_empty() {
+            return;
+        }
+        for (to, reply) in effects.hold(|to, _| Self::is_for_copy(to)) {
+            if let Some((response, part)) = source.end_read(to.token) {
+                response.add_reply(part, reply);
+            }
+        }
+    }
+
+    fn start_snapshot_read(&mut self, now: Now, id: u64, effects: &mut Effects) {
+        self.work.add(READ);
+        let source = &mut self.peers.copies.source;
+        let Some((_, at, response)) = source.responses.get_mut(&id) else { return };
+        let Some((part, range, limits)) = response.start_read() else { return };
+        let group = &self.state.groups[*at];
+        // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
+        // later. Otherwise it might never get the first record of a stream that is trimmed continuously.
+        let sends_gaps = response.kind == RequestKind::Ranges;
+        let stream = group.agreed.catalog.get(range.stream).filter(|stream| {
+            group.is_exact() && range.from < stream.tail.seq_num && (sends_gaps || range.from >= stream.trim_point)
+        });
+        let Some(stream) = stream else { return response.add_unavailable(part) };
         let target = Target {
-            group: self.state.groups[group].id,
+            group: group.id,
             basin_id: stream.basin,
             // Only said in messages to people, and nobody sees those.
             basin: BasinName::try_from("of-another-replica").expect("a valid name"),
             stream: stream.name.clone(),
-            incarnation: Some(id),
+            incarnation: Some(range.stream),
             ticket: model::claim::Ticket::default(),
         };
-        self.peers.copies.last_token += 1;
-        let token = self.peers.copies.last_token;
-        self.peers.copies.answers.insert(token, asked);
-        let limits = ReadLimits { batches: BATCHES, by_age: true, ..ReadLimits::default() };
-        let (create, start, clamp) = (None, ReadStart::SeqNum(from), true);
-        let read = Read { target, create, start, clamp, may_follow: false, goes_on: false, limits };
-        self.read(now, ReplyTo { front: COPIES, token }, read, effects);
+        source.last_id += 1;
+        let token = source.last_id;
+        source.reads.insert(token, (id, part));
+        self.read(now, ReplyTo { front: COPIES, token }, read_of(target, range.from, limits), effects);
     }
 
-    /// Tells a replica that copies, if the read is for one, where in the tier what it wants is: so it needs no more room than this one. Of a row that it
-    /// has a part of, it gets the rest as ever, and no more.
-    pub(crate) fn tells_places(&mut self, read: &mut PendingRead, effects: &mut Effects) -> bool {
-        let asked = Some(read.to()).filter(|to| Self::is_for_copy(*to));
-        let asked = asked.and_then(|to| self.peers.copies.answers.get(&to.token)).filter(|asked| asked.takes_places);
-        let (Some(Asked { by, group, stream, from, .. }), Some((row, end))) = (asked.copied(), read.rows().next())
-        else {
+    /// Completes a snapshot's read of tiered records with placeholders, so that the receiver needs no more disk space
+    /// than the sender. Returns false if the read must continue: it is not for a snapshot, or needs only part of a row.
+    pub(crate) fn send_placeholders(&mut self, read: &mut PendingRead) -> bool {
+        let source = &mut self.peers.copies.source;
+        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| Self::is_for_copy(read.to())) else {
             return false;
         };
-        if row.first_seq_num >= read.next() {
-            self.peers.copies.answers.remove(&read.to().token);
-            let whose = (self.state.groups[group].id, stream);
-            let is_there = |row: &IndexEntry| self.geometry.segment(row.lsn) <= self.tier.through();
-            let rows = read.rows().take_while(|(row, _)| is_there(row));
-            let places = rows.map(|(row, end)| place_in_tier(whose, row, end).encode().to_vec().into());
-            self.tell(by, group, Copy::Records(stream, from), places.collect(), effects);
-            return true;
+        let Some((.., response)) = source.responses.get(id) else { return false };
+        let Some((row, end)) = read.rows().next().filter(|_| response.kind != RequestKind::Records) else {
+            return false;
+        };
+        let range = response.rest(*part);
+        if row.first_seq_num < read.next() || end.seq_num > range.end {
+            if end.seq_num > read.next() {
+                read.limit(end.seq_num - read.next());
+            }
+            return false;
         }
-        read.limit(end.seq_num - read.next());
-        false
+        let is_tiered = |row: &IndexEntry| self.geometry.segment(row.lsn) <= self.tier.through();
+        let rows = read.rows().take_while(|(row, end)| is_tiered(row) && end.seq_num <= range.end);
+        let whose = (read.target().group, range.stream);
+        let placeholders: Vec<_> = rows.map(|(row, end)| place_in_tier(whose, row, end)).collect();
+        if let Some((response, part)) = source.end_read(read.to().token) {
+            response.add_placeholders(part, &placeholders);
+        }
+        true
     }
 
     /// Whether an answer is for another replica.
     pub(crate) const fn is_for_copy(to: ReplyTo) -> bool {
         to.front == COPIES
     }
+}
 
-    /// At the end of a step: records that were read for another replica go to it.
-    pub(crate) fn tell_copies(&mut self, effects: &mut Effects) {
-        if self.peers.copies.answers.is_empty() {
-            return;
-        }
-        for (to, reply) in effects.hold(|to, _| Self::is_for_copy(to)) {
-            let Some(Asked { by, group, stream, from, .. }) = self.peers.copies.answers.remove(&to.token) else {
-                continue;
-            };
-            if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
-                // It is asked again.
-                continue;
-            }
-            let (batches, end) = if let Reply::Read(read) = &reply {
-                (&read.batches[..], Position { seq_num: read.next_seq_num, ..read.tail })
-            } else if let Reply::Failed(Failure::Rejected(Rejected::Unwritten(tail))) = &reply {
-                // There is no record from there on.
-                (&[][..], *tail)
-            } else {
-                (&[][..], Position { seq_num: from, timestamp: 0 })
-            };
-            let frames =
-                frames_between((self.state.groups[group].id, stream), batches, (from, end)).unwrap_or_default();
-            let bytes = |(header, runs): &(FrameHeader, &[Bytes])| {
-                once(header.encode().to_vec().into()).chain(runs.iter().cloned()).collect::<Vec<_>>()
-            };
-            let frames = frames.iter().flat_map(bytes).collect();
-            self.tell(by, group, Copy::Records(stream, from), frames, effects);
-        }
+/// Returns the cursor that follows the row and the chunk list of a group.
+fn first_rows(group: GroupId) -> Cursor {
+    if group == GroupId::METADATA { Cursor::Basins(None) } else { Cursor::Streams(0) }
+}
+
+const fn read_of(target: Target, from: u64, limits: ReadLimits) -> Read {
+    Read {
+        target,
+        create: None,
+        start: ReadStart::SeqNum(from),
+        clamp: true,
+        may_follow: false,
+        goes_on: false,
+        limits,
     }
 }
 
@@ -199,7 +309,11 @@ fn place_in_tier((group, stream): (GroupId, StreamId), row: &IndexEntry, end: Po
 
 /// Answers with this front are for other replicas.
 const COPIES: u16 = u16::MAX;
-/// Reads for others at a time.
-const ANSWERS_MAX: usize = 16;
-/// Batches of records in one answer.
-const BATCHES: usize = 4;
+/// Responses that are assembled at a time. Further requests are dropped, and their senders retry.
+const RESPONSES_MAX: usize = 16;
+/// Outstanding reads of all responses, beyond the first read of each.
+const READS_MAX: usize = 32;
+/// A step that has done this much work starts no more reads for other replicas.
+const READING_WORK_MAX: u64 = 2048;
+/// The most chunks that fit into one message, for a receiver that does not page.
+const UNPAGED_CHUNKS_MAX: usize = 520_000;

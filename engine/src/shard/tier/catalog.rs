@@ -7,8 +7,10 @@ use bytes::Bytes;
 
 use crate::event::{CatalogPart, Effect, Effects, Now, TierJob};
 use crate::format::catalog;
+use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::Cursor;
 use crate::shard::Shard;
+use crate::shard::work::BYTES;
 
 /// The writing of catalogs. One at a time.
 #[derive(Debug, Default)]
@@ -27,6 +29,8 @@ struct Writing {
     index: u64,
     /// Where it goes on; `None` when its end is written.
     next: Option<Cursor>,
+    /// The chunk list as of `index`. It follows the group's row.
+    chunks: ChunkListEncoder,
     bytes: u64,
 }
 
@@ -56,7 +60,9 @@ impl Shard {
         };
         let Some((at, group)) = self.state.groups.iter().enumerate().find(is_due) else { return };
         let (term, index) = (group.replica.term(), group.applied_index);
-        catalogs.writing = Some(Writing { at, term, index, next: Some(Cursor::Start), bytes: 0 });
+        let mut chunks = ChunkListEncoder::default();
+        chunks.push(group.id, group.agreed.tiered.up_to, group.agreed.tiered.chunks.snapshot());
+        catalogs.writing = Some(Writing { at, term, index, next: Some(Cursor::Start), chunks, bytes: 0 });
         self.write_catalog(effects);
     }
 
@@ -64,12 +70,18 @@ impl Shard {
         let Some(mut writing) = self.tier.catalogs.writing.take() else { return };
         let Some(from) = writing.next.take() else { return };
         let group = self.state.groups[writing.at].id;
-        let Some((pieces, next)) = self.rows_from(writing.at, &from) else { return };
+        let is_within_chunks = from != Cursor::Start && !writing.chunks.is_done();
+        let rows =
+            if is_within_chunks { Some((Bytes::new(), Some(from.clone()))) } else { self.rows_from(writing.at, &from) };
+        let Some((pieces, next)) = rows else { return };
         let mut bytes = Vec::new();
         if from == Cursor::Start {
             bytes = catalog::begin(self.config.routes.data_groups().len());
         }
         bytes.extend_from_slice(&pieces);
+        let (chunks, processed_bytes) = writing.chunks.next_part();
+        bytes.extend_from_slice(&chunks);
+        self.work.add((processed_bytes / BYTES) as u64);
         if next.is_none() {
             bytes.extend_from_slice(&catalog::end(group, writing.index));
         }
@@ -87,7 +99,7 @@ impl Shard {
 
     /// A part was written, or could not be.
     pub(super) fn catalog_written(&mut self, now: Now, result: Result<(), String>, effects: &mut Effects) {
-        let Some(Writing { at, term, index, next, bytes }) = &self.tier.catalogs.writing else { return };
+        let Some(Writing { at, term, index, next, bytes, .. }) = &self.tier.catalogs.writing else { return };
         if result.is_ok() && next.is_some() && self.leads_in(*at, *term) {
             return self.write_catalog(effects);
         }

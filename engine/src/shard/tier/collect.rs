@@ -66,6 +66,8 @@ enum What {
     Needed(Chunk, Vec<(StreamId, u64)>, u64),
     /// Which objects there are.
     Objects,
+    /// Which objects of a listing are orphans: those that are not checked yet, and the orphans found so far.
+    Listing(Vec<ChunkId>, Vec<ChunkId>),
     /// Whether these may go: once this entry is applied.
     Strays(Vec<ChunkId>, u64),
 }
@@ -77,7 +79,8 @@ impl Garbage {
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
-        (self.asked.is_none() && self.at_us > 0).then_some(self.at_us)
+        let waits_for_timer = matches!(self.asked, None | Some(Asked { what: What::Listing(..), .. }));
+        (waits_for_timer && self.at_us > 0).then_some(self.at_us)
     }
 }
 
@@ -87,6 +90,12 @@ impl Shard {
         self.delete_dropped(effects);
         if let Some(Asked { what: What::Strays(..), .. }) = self.tier.garbage.asked {
             return self.drop_strays(now);
+        }
+        if let Some(Asked { what: What::Listing(..), .. }) = self.tier.garbage.asked
+            && now.mono_us >= self.tier.garbage.at_us
+            && let Some(Asked { at, term, what: What::Listing(unchecked, strays) }) = self.asked_of_garbage(now)
+        {
+            return self.check_listing(now, (at, term), (unchecked, strays), effects);
         }
         if self.tier.garbage.at_us == 0 {
             self.tier.garbage.at_us = now.mono_us + FIRST_US;
@@ -149,10 +158,10 @@ impl Shard {
         let (chunk, needed) = match what {
             What::Chunk(chunk) => (chunk, None),
             What::Needed(chunk, streams, bytes) => (chunk, Some((streams, bytes))),
-            What::Objects | What::Strays(..) => return,
+            What::Objects | What::Listing(..) | What::Strays(..) => return,
         };
         let Ok(Looked { streams, has_more }) = result else { return };
-        if self.state.groups[at].agreed.tiered.chunks.iter().all(|there| there.id != chunk.id) {
+        if !self.state.groups[at].agreed.tiered.chunks.contains(chunk.id) {
             return;
         }
         self.work.add(streams.len() as u64);
@@ -212,7 +221,7 @@ impl Shard {
     /// These objects of a group are in the bucket.
     pub(super) fn listed(&mut self, now: Now, result: Result<Vec<ChunkId>, String>, effects: &mut Effects) {
         let Some(Asked { at, term, what: What::Objects }) = self.asked_of_garbage(now) else { return };
-        let Ok(mut strays) = result else { return };
+        let Ok(strays) = result else { return };
         // Some may have what streams of whoever led before were answered for, and the tier does not have otherwise yet.
         let Group { lead, agreed, .. } = &self.state.groups[at];
         let has_all = lead.as_ref().is_some_and(|lead| lead.seen.from() <= agreed.tiered.up_to);
@@ -220,7 +229,25 @@ impl Shard {
         if !has_all && (is_hot || self.tier.through < self.tables.left()) {
             return;
         }
-        self.keep_strays(at, &mut strays);
+        self.check_listing(now, (at, term), (strays, Vec::new()), effects);
+    }
+
+    /// Checks one page of a listing against the chunk list. After the last page, proposes the entry that confirms
+    /// leadership before the orphans are deleted.
+    fn check_listing(
+        &mut self,
+        now: Now,
+        (at, term): (usize, u64),
+        (mut unchecked, mut strays): (Vec<ChunkId>, Vec<ChunkId>),
+        effects: &mut Effects,
+    ) {
+        let mut page = unchecked.split_off(unchecked.len().saturating_sub(LISTING_PAGE));
+        self.keep_strays(at, &mut page);
+        strays.append(&mut page);
+        if !unchecked.is_empty() && strays.len() < STRAYS_MAX {
+            self.tier.garbage.asked = Some(Asked { at, term, what: What::Listing(unchecked, strays) });
+            return;
+        }
         if strays.is_empty() || !self.make_room(now, CONTROL_BYTES_MAX, effects) {
             return;
         }
@@ -232,13 +259,14 @@ impl Shard {
 
     /// Keeps those that are in no list.
     fn keep_strays(&self, at: usize, objects: &mut Vec<ChunkId>) {
-        let chunks = self.state.groups[at].agreed.tiered.chunks.iter().map(|chunk| chunk.id);
-        let chunks = chunks.rev().skip(planted!(0, StaleListTrusted => 1));
+        let chunks = &self.state.groups[at].agreed.tiered.chunks;
+        let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
+        let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
         let under_way = self.tier.chunks_under_way(at).chain(self.tier.merging.under_way(at));
         let dropped = self.tier.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
-        let known = chunks.chain(under_way).chain(self.tier.answers.objects(at)).chain(dropped);
+        let known = under_way.chain(self.tier.answers.objects(at)).chain(dropped);
         let known: BTreeSet<_> = known.collect();
-        objects.retain(|id| !known.contains(id));
+        objects.retain(|id| !is_listed(*id) && !known.contains(id));
     }
 
     /// Has them deleted once it is sure that this node leads, and knows all that was agreed by then.
@@ -301,5 +329,36 @@ const SIFT_ROUNDS_MAX: u32 = 24 * 60;
 const SIFTED_BYTES_MIN: u32 = 1 << 20;
 /// A chunk of which more streams have something is left as it is.
 const KEPT_MAX: usize = 1 << 16;
+/// Objects of a listing that are checked in one step.
+const LISTING_PAGE: usize = 4096;
 /// Strays that are deleted at once.
 const STRAYS_MAX: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::ShardConfig;
+    use crate::shard::rig::{Disk, Rig, config};
+
+    #[test]
+    fn a_long_listing_is_checked_in_pages_and_only_its_orphans_are_deleted() {
+        let config = ShardConfig { has_tier: true, ..config() };
+        let mut rig = Rig::recover_with(config, Disk::default()).expect("an empty log").0;
+        let (at, group) = (1, GroupId(1));
+        let listing: Vec<_> = (0..20_000).map(|number| ChunkId { term: 0, number }).collect();
+        listing.iter().for_each(|id| rig.disk.tier.put(group, *id, Vec::new()));
+        let is_orphan = |id: &ChunkId| id.number.is_multiple_of(3000);
+        let chunk =
+            |id: &ChunkId| Chunk { id: *id, bytes: 0, frames_bytes: u32::MAX, tail_bytes: 0, arrived_s: (0, 0) };
+        rig.shard.state.groups[at].agreed.tiered.chunks.extend(listing.iter().filter(|id| !is_orphan(id)).map(chunk));
+        // The synthetic chunks cannot be opened, so the round skips them.
+        rig.shard.tier.garbage.next = (usize::MAX, 0);
+        rig.shard.tier.garbage.at_us = rig.now.mono_us;
+        let term = rig.shard.state.groups[at].replica.term();
+        rig.shard.check_listing(rig.now, (at, term), (listing.clone(), Vec::new()), &mut Effects::default());
+        assert!(matches!(rig.shard.tier.garbage.asked, Some(Asked { what: What::Listing(..), .. })));
+        rig.settle();
+        rig.pass(8_000);
+        assert!(rig.disk.tier.names_of(group).eq(listing.into_iter().filter(|id| !is_orphan(id))));
+    }
+}

@@ -102,10 +102,11 @@ impl Shard {
                 continue;
             }
             let chunks = &group.agreed.tiered.chunks;
-            let of_group = sifted.take_if(|(of, chunk, _)| *of == at && chunks.contains(chunk));
-            let (chunks, kept) = match (of_group, mergeable(chunks)) {
+            let of_group = sifted.take_if(|(of, chunk, _)| *of == at && chunks.contains(chunk.id));
+            let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(LOOKED_MAX)).copied().collect();
+            let (chunks, kept) = match (of_group, mergeable(&youngest)) {
                 (Some((_, chunk, kept)), _) => (vec![chunk], Some(kept.into())),
-                (None, Some(eight)) => (chunks[eight].to_vec(), None),
+                (None, Some(eight)) => (youngest[eight].to_vec(), None),
                 (None, None) => continue,
             };
             if let Some((until_us, _)) = merging.resting.get(&at).filter(|(until_us, _)| now.mono_us < *until_us) {

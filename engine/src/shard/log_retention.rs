@@ -1,0 +1,105 @@
+//! Retention of the leader's log for followers that install a snapshot.
+//!
+//! After a snapshot, a follower needs every entry after the snapshot's index. If the leader has discarded one of them
+//! in the meantime, the follower needs another snapshot, and under steady load it may never catch up. The leader
+//! therefore keeps those entries, and the segments with their frames, until the follower is close to its log again.
+//!
+//! Retention never causes an append to be rejected. The entries' metadata may use as much memory as the index, and the
+//! segments at most half of the log; the segments are also released as soon as the log runs short. Beyond these bounds
+//! the follower may need another snapshot, which transfers only the records that it still lacks. See ADR 0040.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use replication::ReplicaId;
+
+use crate::log::SegmentNo;
+use crate::shard::Shard;
+
+/// The part of the log that this shard retains for followers.
+#[derive(Debug, Default)]
+pub(crate) struct LogRetention {
+    /// By the position of the group, and the follower.
+    followers: BTreeMap<(usize, ReplicaId), Follower>,
+    /// Segments that are protected from recycling: all that exist within `range`, which is inclusive.
+    segments: BTreeSet<SegmentNo>,
+    range: Option<(SegmentNo, SegmentNo)>,
+}
+
+#[derive(Debug)]
+struct Follower {
+    snapshot_index: u64,
+    /// When the follower requested that snapshot.
+    requested_us: u64,
+    /// False once a bound on segments was reached. Protecting them again would take back space that appends rely on.
+    holds_segments: bool,
+}
+
+impl LogRetention {
+    /// Returns true if nothing is retained.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.followers.is_empty() && self.segments.is_empty()
+    }
+}
+
+impl Shard {
+    /// Starts to retain the log of a group that this node leads, from its applied index on.
+    pub(crate) fn retain_log_for(&mut self, group: usize, follower: ReplicaId) {
+        let (followers, now_us) = (&mut self.peers.retention.followers, self.peers.step_us);
+        // A follower that repeats its request may still receive the first response, with the earlier index.
+        if followers.get(&(group, follower)).is_some_and(|earlier| now_us < earlier.requested_us + REPEATED_US) {
+            return;
+        }
+        let snapshot_index = self.state.groups[group].applied_index;
+        followers.insert((group, follower), Follower { snapshot_index, requested_us: now_us, holds_segments: true });
+        self.poll_log_retention();
+    }
+
+    /// Moves the retained range as the log grows and followers advance, and enforces its bounds.
+    pub(crate) fn poll_log_retention(&mut self) {
+        if self.peers.retention.is_empty() {
+            return;
+        }
+        let (is_short, current) = (self.needs_trimmed(), self.space.current());
+        let Self { peers, state, config, geometry, .. } = self;
+        let mut entries_left = config.index_bytes_max as u64 / ENTRY_BYTES;
+        let (mut retained_after, mut first_segment) = (BTreeMap::<usize, Option<u64>>::new(), None::<SegmentNo>);
+        peers.retention.followers.retain(|(at, id), follower| {
+            let (group, retained_after) = (&state.groups[*at], retained_after.entry(*at).or_default());
+            let Some(lag) = group.replica.lag(*id) else { return false };
+            let matched = group.replica.last_index() - lag;
+            let index = matched.max(follower.snapshot_index);
+            let entries_count = group.applied_index.saturating_sub(index);
+            if (matched == index && lag <= CAUGHT_UP_ENTRIES) || entries_count > entries_left {
+                return false;
+            }
+            entries_left -= entries_count;
+            *retained_after = Some(retained_after.map_or(index, |other| other.min(index)));
+            let needed = group.log.lsn_from(index + 1).map(|lsn| geometry.segment(lsn));
+            let span = needed.zip(current).map_or(0, |(first, last)| last.0.saturating_sub(first.0) + 1);
+            follower.holds_segments &= !is_short && span <= config.segments_max / 2;
+            first_segment = first_segment.into_iter().chain(needed.filter(|_| follower.holds_segments)).min();
+            true
+        });
+        retained_after.into_iter().for_each(|(at, index)| state.groups[at].replica.retain_after(index));
+        self.protect_segments(first_segment.zip(current));
+    }
+
+    fn protect_segments(&mut self, range: Option<(SegmentNo, SegmentNo)>) {
+        let Self { peers, space, geometry, .. } = self;
+        if std::mem::replace(&mut peers.retention.range, range) == range {
+            return;
+        }
+        let wanted = range.into_iter().flat_map(|(first, last)| (first.0..=last.0).map(SegmentNo));
+        let wanted: BTreeSet<_> = wanted.filter(|segment| space.has(*segment)).collect();
+        wanted.difference(&peers.retention.segments).for_each(|segment| space.retain(geometry.start(*segment)));
+        peers.retention.segments.difference(&wanted).for_each(|segment| space.release(geometry.start(*segment)));
+        peers.retention.segments = wanted;
+    }
+}
+
+/// Memory for one retained entry, in the shard and in its Raft replica together.
+const ENTRY_BYTES: u64 = 80;
+/// A request for a snapshot within this time of an earlier one counts as a repetition.
+const REPEATED_US: u64 = 5_000_000;
+/// A follower that lacks no more entries than this only waits for those in flight.
+const CAUGHT_UP_ENTRIES: u64 = 32;
