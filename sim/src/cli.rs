@@ -45,6 +45,9 @@ pub struct SimArgs {
     /// Only these faults, by comma; `none`; or `list` to see their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
+    /// Run a cluster whose nodes have up to three shards each
+    #[arg(long, conflicts_with_all = ["classes", "list"])]
+    pub multi_shard: bool,
     /// Write everything that happens to this file (one seed)
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub trace: Option<PathBuf>,
@@ -90,7 +93,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     let Some(faults) = faults_of(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    if args.nodes > 1 || args.classes {
+    if args.nodes > 1 || args.classes || args.multi_shard {
         let seed = args.seed.unwrap_or(1);
         let seeds = Seeds {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
@@ -102,6 +105,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
             has_tier: args.tier,
         };
         let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
+        let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };
         return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]
             crate::mutants::plant();

@@ -46,6 +46,7 @@ mod grow;
 mod holds;
 mod leases;
 mod lives;
+pub(crate) mod multi_shard;
 mod passed;
 mod readers;
 mod replace;
@@ -57,7 +58,7 @@ pub(crate) mod trace;
 
 pub(crate) use self::seeds::{Seeds, run_seeds};
 
-/// One node: a shard with a replica of each group.
+/// One shard of a process. Except in [`multi_shard`] runs, it is the only one and has a replica of each group.
 struct Node {
     config: ShardConfig,
     shard: Option<Shard>,
@@ -303,7 +304,7 @@ impl Cluster {
     }
 
     fn now(&self, node: usize) -> Now {
-        let Node { wall_ahead_ms, mono_ahead_us, .. } = self.nodes[node];
+        let Node { wall_ahead_ms, mono_ahead_us, .. } = self.nodes[self.process_of(node)];
         Now { mono_us: self.now_us + mono_ahead_us, wall_ms: EPOCH_MS + self.now_us / 1000 + wall_ahead_ms }
     }
 
@@ -352,7 +353,7 @@ impl Cluster {
                 return Ok(());
             }
             What::Restart if self.nodes[node].shard.is_none() && self.nodes[node].is_member => {
-                return self.restart(node);
+                return self.restart_process(node);
             }
             What::Restart => return Ok(()),
             What::Stop if life == self.nodes[node].life && self.nodes[node].shard.is_some() => {
@@ -484,7 +485,7 @@ impl Cluster {
     /// Groups do not know who leads another, so all nodes hear it.
     fn tell_all(&mut self, from: usize, to: GroupId, message: &GroupMessage) {
         for node in 0..self.nodes.len() {
-            if !self.is_cut(from, node) {
+            if self.nodes[node].hosts(to) && !self.is_cut(from, node) {
                 let after_us = self.rng.between(10, 900);
                 self.soon(after_us, node, What::Event(Box::new(Event::Group { to, message: message.clone() })));
             }
@@ -492,13 +493,14 @@ impl Cluster {
     }
 
     fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cuts.get(&(from, to)).is_some_and(|until_us| *until_us > self.now_us)
+        let is_cut = |link| self.cuts.get(&link).is_some_and(|until_us| *until_us > self.now_us);
+        is_cut((from, to)) || is_cut((self.process_of(from), self.process_of(to)))
     }
 
     fn send(&mut self, from: usize, to: ReplicaId, group: GroupId, message: &PeerMessage, frames: Bytes) {
         self.counts.messages += 1;
         let me = self.nodes[from].config.voters.me;
-        let to = self.nodes.iter().position(|node| node.config.voters.me == to);
+        let to = self.nodes.iter().position(|node| node.config.voters.me == to && node.hosts(group));
         // Whoever does not know a node refuses its links.
         let is_heard = |to: &usize| !self.is_cut(from, *to) && self.nodes[*to].runs_with.all.contains(&me);
         let Some(to) = to.filter(is_heard) else { return };
@@ -586,6 +588,7 @@ impl Cluster {
         self.lose_asked(node);
         let down_us = self.rng.between(10_000, 1_500_000);
         self.soon(down_us, node, What::Restart);
+        self.kill_remaining_shards(node);
     }
 
     fn disturb(&mut self) -> Result<(), Broken> {
@@ -618,7 +621,7 @@ impl Cluster {
             }
             10 => {
                 self.soon(until_us - self.now_us, node, What::Stop);
-                return self.step(node, Event::Drain);
+                return self.drain_process(node);
             }
             // One way only.
             6 => drop(self.cuts.insert((node, other), until_us)),

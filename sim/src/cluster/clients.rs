@@ -116,6 +116,7 @@ impl Cluster {
             self.pass(through, attempt, &mut append);
             if self.rng.one_in(30) && self.recall(attempt, sent, false) {
                 // The link broke with it on the way, and it is heard all the same, maybe when others lead.
+                let node = self.shard_with(node, append.target.group);
                 let request = self.request(node, attempt, Op::Append(append));
                 let after_us = self.rng.after(LATE_US);
                 self.soon(after_us, node, What::Event(Box::new(Event::Request(request))));
@@ -181,10 +182,12 @@ impl Cluster {
 
     /// Requests come in the order in which they are sent, as through the lane of a front to a shard.
     pub(super) fn ask(&mut self, node: usize, token: u64, op: Op) {
-        let request = self.request(node, token, op);
-        let after_us = self.rng.between(5, 300);
-        self.nodes[node].lane.push_back(request);
-        self.soon(after_us, node, What::Request);
+        for shard in self.route(node, &op) {
+            let request = self.request(shard, token, op.clone());
+            let after_us = self.rng.between(5, 300);
+            self.nodes[shard].lane.push_back(request);
+            self.soon(after_us, shard, What::Request);
+        }
     }
 
     fn request(&self, node: usize, token: u64, op: Op) -> Request {
@@ -198,7 +201,7 @@ impl Cluster {
     }
 
     pub(super) fn leads_group(&self, node: usize, group: GroupId) -> bool {
-        let mut replicas = self.nodes[node].shard.iter().flat_map(Shard::replicas);
+        let mut replicas = self.nodes[self.shard_with(node, group)].shard.iter().flat_map(Shard::replicas);
         replicas.any(|replica| replica.group == group && replica.is_leader)
     }
 

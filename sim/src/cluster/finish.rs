@@ -69,8 +69,8 @@ impl Cluster {
         if let Some((token, asked)) = open.next() {
             return Err(format!("{token}, {asked:?}, is never answered"));
         }
-        let members = self.members();
-        for group in self.nodes[members[0]].applied.keys().copied().collect::<Vec<_>>() {
+        for group in self.routes.groups_of(ShardId(0)).collect::<Vec<_>>() {
+            let members: Vec<_> = self.members().into_iter().filter(|node| self.nodes[*node].hosts(group)).collect();
             let applied = |nodes: &[Node]| {
                 members.iter().map(|node| nodes[*node].applied.get(&group).copied()).collect::<Vec<_>>()
             };
@@ -105,12 +105,13 @@ impl Cluster {
 
     /// All disks are lost: what was acknowledged in streams that are written through is in the tier.
     fn look_at_restored(&mut self) -> Result<(), Broken> {
-        let config = ShardConfig { voters: Voters::sole(), ..self.nodes[0].config.clone() };
+        let config =
+            ShardConfig { voters: Voters::sole(), routes: self.routes.clone(), ..self.nodes[0].config.clone() };
         if !config.has_tier {
             return Ok(());
         }
         let tier = self.tier.without_zone(self.last);
-        let groups: Vec<_> = self.nodes[self.members()[0]].applied.keys().map(|id| tier.group(*id)).collect();
+        let groups: Vec<_> = self.routes.groups_of(ShardId(0)).map(|id| tier.group(id)).collect();
         let (log, _) = noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0))?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = Scratch::recover(config, &disk, self.now(0)).map_err(|error| error.text)?;

@@ -35,7 +35,8 @@ impl Cluster {
     /// Notes by what an append is found again.
     pub(super) fn pass(&mut self, through: Option<Alive>, attempt: Attempt, append: &mut Append) {
         let Some(through) = through.filter(|node| self.is_alive(*node)) else { return };
-        let (node, group) = (&self.nodes[through.0], append.target.group);
+        let group = append.target.group;
+        let node = &self.nodes[self.shard_with(through.0, group)];
         let mut replicas = node.shard.iter().flat_map(Shard::replicas);
         let Some(term) = replicas.find(|replica| replica.group == group).map(|replica| replica.term) else { return };
         let origin = Origin { node: node.config.voters.me, number: attempt, group, term };

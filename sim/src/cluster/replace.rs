@@ -80,14 +80,15 @@ impl Cluster {
         self.counts.replaced += 1;
         let old = self.nodes[node].config.voters.me;
         self.queue.retain(|_, (_, _, what)| !matches!(what, What::Heard { from, .. } if *from == old));
-        self.nodes[node].begin_anew();
+        let shards = self.shards_of(node);
+        shards.iter().for_each(|shard| self.nodes[*shard].begin_anew());
         self.flawed = self.flawed.filter(|flawed| *flawed != node);
         let new = self.nodes[node].config.voters.me;
         for at in members {
             let voters = &mut self.nodes[at].config.voters;
             voters.all.iter_mut().filter(|id| **id == old).for_each(|id| *id = new);
-            voters.is_newcomer = at == node;
-            if at != node {
+            voters.is_newcomer = shards.contains(&at);
+            if !voters.is_newcomer && at == self.process_of(at) {
                 let after_us = self.rng.between(1_000, 3_000_000);
                 self.soon(after_us, at, What::Stop);
             }

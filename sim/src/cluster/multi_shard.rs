@@ -1,0 +1,131 @@
+//! Clusters whose nodes run several shards (`millrace sim --multi-shard`).
+//!
+//! Each shard is a [`Node`] of its own, with its own log, and the shards of one process share a replica ID. They also
+//! share a clock, and they start, stop and lose their disk together. Pauses, slow or full disks and corruption affect a
+//! single shard. A cut affects the whole process if it names the first shard, and one shard's connections otherwise.
+//!
+//! Processes have different numbers of shards, so groups that share a log on one node are apart on another. With one
+//! shard per process, which all other runs have, the functions in this file change nothing.
+
+use std::fs::File;
+use std::io::BufWriter;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use engine::event::{Event, LeadOrder, Op};
+use model::placement::Placement;
+use model::{GroupId, Routes, ShardId};
+
+use super::{Broken, Cluster, Node, Seeds};
+use crate::run::catch;
+
+/// Runs many seeds, with at least three nodes; see [`Seeds::each`].
+pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+    let (nodes, minutes) = (all.nodes.max(3), all.minutes);
+    let [runs, shards, acks, snapshots] = [0; 4].map(AtomicU64::new);
+    let run = |seed, trace: Option<File>| {
+        let mut cluster =
+            Cluster { trace: trace.map(BufWriter::new), ..Cluster::with_shards(seed, nodes, all.has_tier) };
+        (catch(|| cluster.run(minutes)).err(), cluster)
+    };
+    let code = all.each(trace, begin, |seed, trace| {
+        let (broken, cluster) = run(seed, trace);
+        let differs = || all.twice && run(seed, None).1.digests != cluster.digests;
+        let broken = broken.or_else(|| differs().then(|| "two runs differ".to_owned()));
+        if let Some(what) = &broken {
+            let tier = if all.has_tier { " --tier" } else { "" };
+            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", cluster.now_us / 1000);
+            println!("\nto reproduce:");
+            println!("  millrace sim --multi-shard --nodes {nodes} --seed {seed} --minutes {minutes}{tier}\n");
+        }
+        runs.fetch_add(1, Ordering::Relaxed);
+        shards.fetch_add(cluster.nodes.len() as u64, Ordering::Relaxed);
+        acks.fetch_add(cluster.counts.acks, Ordering::Relaxed);
+        snapshots.fetch_add(cluster.counts.copies, Ordering::Relaxed);
+        broken.is_none()
+    });
+    let [runs, shards, acks, snapshots] = [runs, shards, acks, snapshots].map(AtomicU64::into_inner);
+    println!(
+        "{runs} clusters of {nodes} nodes with {shards} shards: {acks} appends acknowledged, {snapshots} snapshots"
+    );
+    code
+}
+
+impl Node {
+    /// Returns true if this shard has a replica of `group`.
+    pub(super) fn hosts(&self, group: GroupId) -> bool {
+        self.config.routes.shard(group) == Some(self.config.shard)
+    }
+}
+
+impl Cluster {
+    /// Creates a cluster in which each process has up to [`SHARDS_MAX`] shards, and the first one at least two.
+    fn with_shards(seed: u64, nodes_count: u16, has_tier: bool) -> Self {
+        let mut cluster = Self::new(seed, nodes_count, has_tier);
+        let routes = |shards_count| Routes::of_one_node(Placement { groups_count: GROUPS, shards_count });
+        // The checks use these routes to list all groups.
+        cluster.routes = routes(1);
+        for process in 0..usize::from(nodes_count) {
+            let shards_count = cluster.rng.pick(&[1, 2, 2, SHARDS_MAX]).max(if process == 0 { 2 } else { 1 });
+            cluster.nodes[process].config.routes = routes(shards_count);
+            for shard in 1..shards_count {
+                let mut node = Self::new(seed, nodes_count, has_tier).nodes.swap_remove(process);
+                (node.config.shard, node.config.routes) = (ShardId(shard), routes(shards_count));
+                cluster.nodes.push(node);
+            }
+        }
+        cluster
+    }
+
+    /// Returns the first shard of the process that runs `node`.
+    pub(super) fn process_of(&self, node: usize) -> usize {
+        let me = self.nodes[node].config.voters.me;
+        self.nodes[..node].iter().position(|other| other.config.voters.me == me).unwrap_or(node)
+    }
+
+    /// Returns all shards of the process that runs `node`, in order.
+    pub(super) fn shards_of(&self, node: usize) -> Vec<usize> {
+        let me = self.nodes[node].config.voters.me;
+        (0..self.nodes.len()).filter(|other| self.nodes[*other].config.voters.me == me).collect()
+    }
+
+    /// Returns the shard that has `group` in the process that runs `node`.
+    pub(super) fn shard_with(&self, node: usize, group: GroupId) -> usize {
+        let me = self.nodes[node].config.voters.me;
+        self.nodes.iter().position(|other| other.config.voters.me == me && other.hosts(group)).unwrap_or(node)
+    }
+
+    /// Returns the shards that a worker sends a request to. A request that names no group goes to all of them.
+    pub(super) fn route(&self, node: usize, op: &Op) -> Vec<usize> {
+        let group = if let Op::AwaitApplied { group, .. } | Op::Lead(LeadOrder::Move(group, _)) = op {
+            Some(*group)
+        } else if let Op::Recall { origin, .. } = op {
+            Some(origin.group)
+        } else {
+            op.group()
+        };
+        group.map_or_else(|| self.shards_of(node), |group| vec![self.shard_with(node, group)])
+    }
+
+    /// Starts all shards of a process. The first one sets the clock.
+    pub(super) fn restart_process(&mut self, node: usize) -> Result<(), Broken> {
+        self.shards_of(node).into_iter().try_for_each(|shard| self.restart(shard))
+    }
+
+    /// Starts a graceful stop of all shards of a process.
+    pub(super) fn drain_process(&mut self, node: usize) -> Result<(), Broken> {
+        self.shards_of(node).into_iter().try_for_each(|shard| self.step(shard, Event::Drain))
+    }
+
+    /// Kills the shards of a process that still run.
+    pub(super) fn kill_remaining_shards(&mut self, node: usize) {
+        // Each kill calls this function again.
+        if let Some(shard) = self.shards_of(node).into_iter().find(|shard| self.nodes[*shard].shard.is_some()) {
+            self.kill(shard);
+        }
+    }
+}
+
+/// Data groups. With the metadata group, a shard has between one and five groups.
+const GROUPS: u32 = 4;
+const SHARDS_MAX: u16 = 3;
