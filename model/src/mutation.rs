@@ -225,6 +225,9 @@ mutations! {
     CopyAppliedAgain, "copy-applied-again", "engine/src/shard/copy.rs", "Entries are applied to a copied row that has seen them";
     NewcomerVotes, "newcomer-votes", "engine/src/shard/recover.rs", "A node that takes the place of a lost one votes before it has what that had";
     DamageForgotten, "damage-forgotten", "engine/src/shard/replay.rs", "A node whose log was damaged votes, and is counted, as if it had all";
+    RemovedNodeNotFenced, "removed-node-not-fenced", "replication/src/configuration.rs", "A node accepts every member of its active configuration, as in version 0.2.0";
+    ConfigurationsNotCompared, "configurations-not-compared", "replication/src/configuration.rs", "A removed node is fenced, but votes are counted across conflicting configurations";
+    HeartbeatCommitClamped, "heartbeat-commit-clamped", "replication/src/replica/heartbeat.rs", "A follower clamps a heartbeat's commit index to its log, as in version 0.2.0";
     DeposedLeaderReads, "deposed-leader-reads", "engine/src/shard/barrier.rs", "A leader answers reads without asking whether it still is one";
     SessionOutlivesLeader, "session-outlives-leader", "engine/src/shard/follow.rs", "A session goes on at a node that led, then did not, and leads again";
     LeaseEndsWithLeader, "lease-ends-with-leader", "engine/src/shard/group.rs", "A lease has run out when another node comes to lead";

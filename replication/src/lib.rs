@@ -7,6 +7,7 @@
 //! propose, receive, persisted, wake  ->  Replica  ->  poll: Persist, Send, Committed
 //! ```
 
+mod configuration;
 mod entry;
 mod log;
 mod message;
@@ -15,6 +16,7 @@ mod replica;
 #[cfg(test)]
 mod cluster_tests;
 
+pub use configuration::{AcceptedConfigurations, Configuration, ConfigurationId, PeerFilter, PeerRejection};
 pub use entry::{DESCRIPTOR_BYTES, Descriptor, EntryHead, HardState, MalformedDescriptor};
 pub use message::{MalformedMessage, Message, MessageKind};
 pub use replica::{Implausible, NotLeader, Output, Persist, Replica, ReplicaId, Restored, Voters};

@@ -22,7 +22,7 @@ pub struct Message {
     pub term: u64,
     /// The entry before [`Message::entries`]; the last that the sender has, or takes for the same.
     pub index: u64,
-    /// The term of that entry.
+    /// The term of that entry. In a [`MessageKind::Beat`]: the term of the entry at `commit`, or 0 if it is omitted.
     pub index_term: u64,
     /// The highest index that the sender knows to be committed.
     pub commit: u64,

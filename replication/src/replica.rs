@@ -5,9 +5,10 @@
 //! [`Replica::persisted`], sends what depends on it.
 
 mod amends;
+mod heartbeat;
 mod retention;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use raft::prelude::{ConfState, Message as RaftMessage};
@@ -160,6 +161,10 @@ pub struct Replica {
     is_mute: bool,
     /// See [`Voters::has_lost`]: until it is in a term that forgotten promises are not about.
     amends: Option<Amends>,
+    /// See [`Replica::has_detected_lost_state`].
+    has_detected_lost_state: bool,
+    /// For each follower, the highest index up to which this replica has asked it to install a snapshot.
+    snapshot_indexes: BTreeMap<ReplicaId, u64>,
     /// See [`Voters::is_first`].
     is_first: bool,
     /// Told to be committed.
@@ -259,6 +264,8 @@ impl Replica {
             everywhere: 0,
             is_mute: is_newcomer || has_lost,
             amends: has_lost.then(Amends::default),
+            has_detected_lost_state: false,
+            snapshot_indexes: BTreeMap::new(),
             is_first,
             committed: applied_index,
             promised: (hard_state.term, hard_state.vote),
@@ -408,8 +415,11 @@ impl Replica {
             return Ok(());
         }
         if kind == MessageKind::Beat {
-            // A leader may count on entries that are given up here, since all that they have done is being copied.
-            message.commit = message.commit.min(self.last_index());
+            let Some(commit) = self.checked_commit(&message) else {
+                self.rejoin_after_lost_state(message.term);
+                return Ok(());
+            };
+            message.commit = commit;
             self.everywhere = message.commit_term;
         }
         self.node.step(message.into_raft(from.0, self.node.raft.id)).map_err(|_| Implausible)?;
@@ -512,9 +522,15 @@ impl Replica {
         let log = &self.node.raft.raft_log;
         let lacks = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
         if let (true, Ok(index_term)) = (lacks, log.term(log.applied)) {
-            let behind = Message { index: log.applied, index_term, ..Message::new(MessageKind::Behind, self.term()) };
-            self.sends.push_back((to, behind));
+            self.request_snapshot(to, log.applied, index_term);
         }
+    }
+
+    /// Asks a follower to install a snapshot unless it has the entry at `index`.
+    fn request_snapshot(&mut self, to: ReplicaId, index: u64, index_term: u64) {
+        let highest = self.snapshot_indexes.entry(to).or_default();
+        *highest = index.max(*highest);
+        self.sends.push_back((to, Message { index, index_term, ..Message::new(MessageKind::Behind, self.term()) }));
     }
 
     /// Counts the time that has passed for who follows, but stands for no election: what somebody says now may be that he leads.
@@ -604,8 +620,7 @@ impl Replica {
         }
         let (index, index_term) = self.node.store().truncated();
         for to in lacking {
-            let behind = Message { index, index_term, ..Message::new(MessageKind::Behind, self.term()) };
-            self.sends.push_back((ReplicaId(to), behind));
+            self.request_snapshot(ReplicaId(to), index, index_term);
         }
     }
 
@@ -682,6 +697,7 @@ impl Replica {
             if message.kind == MessageKind::Beat {
                 self.everywhere = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
                 message.commit_term = self.everywhere;
+                message.index_term = self.heartbeat_commit_term(to, message.commit);
             }
             self.sends.push_back((to, message));
         }
@@ -711,93 +727,4 @@ const ENTRIES_KEPT: usize = 16_000;
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn descriptor(frames_crc: u32) -> Descriptor {
-        Descriptor { frames_count: 3, frames_bytes: 300, frames_crc }
-    }
-
-    fn persist(replica: &mut Replica) -> Persist {
-        match replica.poll() {
-            Some(Output::Persist(persist)) => persist,
-            other => panic!("{other:?} is nothing to persist"),
-        }
-    }
-
-    /// Persists all that is wanted, and returns how far the log is committed then.
-    fn settle(replica: &mut Replica) -> u64 {
-        while let Some(output) = replica.poll() {
-            match output {
-                Output::Persist(persist) => replica.persisted(persist.number),
-                Output::Committed(index) => replica.applied(index),
-                Output::Send(to, message) => panic!("{message:?} for {to:?}, who is not there"),
-                Output::Confirmed(number) => panic!("nobody asked {number}"),
-                Output::Lacks(leader) => panic!("{leader:?} does not lead it"),
-            }
-        }
-        replica.committed
-    }
-
-    #[test]
-    fn nothing_is_committed_before_it_is_durable() {
-        let mut replica = Replica::sole(Restored::default());
-        replica.stand();
-        assert!(replica.is_leader());
-        assert_eq!(settle(&mut replica), 1, "the empty entry of the term");
-        replica.propose(descriptor(1)).expect("leads");
-        let first = persist(&mut replica);
-        assert_eq!(first.entries, [EntryHead { term: 1, index: 2, descriptor: Some(descriptor(1)) }]);
-        replica.propose(descriptor(2)).expect("leads");
-        let second = persist(&mut replica);
-        assert_eq!(replica.poll(), None, "two are in flight, none durable");
-        replica.persisted(first.number);
-        assert_eq!(replica.poll(), Some(Output::Committed(2)));
-        replica.persisted(second.number);
-        assert_eq!(settle(&mut replica), 3);
-    }
-
-    #[test]
-    fn a_restored_replica_goes_on_in_a_later_term() {
-        let mut replica = Replica::sole(Restored::default());
-        replica.stand();
-        replica.propose(descriptor(1)).expect("leads");
-        let applied_index = settle(&mut replica);
-        let hard_state = replica.hard_state();
-        let restored = Restored { hard_state, applied_index, applied_term: hard_state.term, ..Restored::default() };
-        let mut again = Replica::sole(restored);
-        again.stand();
-        again.propose(descriptor(2)).expect("leads");
-        assert_eq!(settle(&mut again), applied_index + 2, "the empty entry of the new term lies between");
-        assert!(again.hard_state().term > hard_state.term);
-    }
-
-    /// A log with entries 4 and 5, of which only what is before them was applied.
-    fn with_a_suffix(commit: u64) -> Restored {
-        let entry = |index: u32| EntryHead { term: 2, index: index.into(), descriptor: Some(descriptor(index)) };
-        let hard_state = HardState { term: 2, vote: SOLE.0, commit };
-        Restored { hard_state, applied_index: 3, applied_term: 1, entries: vec![entry(4), entry(5)] }
-    }
-
-    #[test]
-    fn the_only_voter_commits_what_it_finds_once_that_is_durable() {
-        let mut replica = Replica::sole(with_a_suffix(3));
-        assert_eq!(replica.poll(), None, "nothing is committed by being found");
-        replica.restored_durable();
-        assert_eq!(settle(&mut replica), 5);
-        replica.stand();
-        assert_eq!((replica.is_leader(), settle(&mut replica)), (true, 6));
-    }
-
-    #[test]
-    fn one_of_several_voters_commits_no_more_than_it_was_told() {
-        for (commit, told) in [(0, 3), (4, 4), (9, 5)] {
-            let mut replica =
-                Replica::new(&Voters::of(SOLE, vec![SOLE, ReplicaId(2), ReplicaId(3)]), with_a_suffix(commit));
-            replica.restored_durable();
-            assert_eq!(settle(&mut replica), told);
-            replica.stand();
-            assert!(!replica.is_leader(), "others have a vote");
-        }
-    }
-}
+mod tests;

@@ -37,6 +37,8 @@ pub struct GroupsShown {
     pub voting_count: u64,
     /// That it leads.
     pub leading_count: u64,
+    /// Whether a leader has proved that this node lost entries that it had acknowledged.
+    pub has_lost_state: bool,
     /// Replicas of those, on other nodes, of which nothing was heard lately.
     pub unheard_count: u64,
     /// Entries that the one which is furthest behind is not known to have on disk.
@@ -164,6 +166,7 @@ impl Shard {
         let mut shown = GroupsShown {
             voting_count: groups.iter().filter(has_say).count() as u64,
             leading_count: leading().count() as u64,
+            has_lost_state: groups.iter().any(|group| group.replica.has_detected_lost_state()),
             is_resting: self.peers.handover.is_resting,
             ..GroupsShown::default()
         };

@@ -29,8 +29,9 @@ impl Replica {
     #[must_use]
     pub fn behind_copy(&self, voters: &Voters, restored: Restored) -> Self {
         let mut behind = Self::new(voters, restored);
-        behind.amends = behind.amends.filter(|_| self.amends.is_some());
-        behind.is_mute &= self.is_mute;
+        behind.amends = self.amends.is_some().then(Amends::default);
+        behind.is_mute = self.is_mute;
+        behind.has_detected_lost_state = self.has_detected_lost_state;
         behind
     }
 

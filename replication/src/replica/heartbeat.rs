@@ -1,0 +1,157 @@
+//! Validation of the commit index in heartbeats, and detection of lost state.
+//!
+//! A heartbeat has no consistency check in Raft. The leader sends a commit index that the follower has acknowledged,
+//! and the follower trusts it. A follower that was started from an old backup no longer has what it acknowledged: its
+//! log is shorter, or holds entries of a deposed leader at those indexes.
+//!
+//! The leader therefore adds the term of the entry at the commit index. A follower without that entry has lost state,
+//! and rejoins as it does after log corruption. The leader omits the term for a follower that it has asked to install a
+//! snapshot, because that follower discards its log on purpose. Version 0.2.0 always omits it. Without the term, the
+//! follower commits only if its log is known to match the leader's. See ADR 0036.
+
+use model::mutation::planted;
+
+use super::amends::Amends;
+use super::{Replica, ReplicaId};
+use crate::message::Message;
+
+impl Replica {
+    /// Returns whether a leader has proved, since this process started, that this replica lost acknowledged entries.
+    ///
+    /// The replica stops voting until it has caught up, but it cannot make that durable, and the node's other replicas
+    /// are suspect too. The caller must restart the node with [`crate::Voters::has_lost`].
+    #[must_use]
+    pub const fn has_detected_lost_state(&self) -> bool {
+        self.has_detected_lost_state
+    }
+
+    /// Returns the term to send with the commit index of a heartbeat, or 0 if the follower may lack that entry.
+    pub(super) fn heartbeat_commit_term(&self, to: ReplicaId, commit: u64) -> u64 {
+        if self.snapshot_indexes.get(&to).is_some_and(|index| commit < *index) {
+            return 0;
+        }
+        self.node.raft.raft_log.term(commit).unwrap_or(0)
+    }
+
+    /// Returns the index that this follower may commit on a heartbeat, or `None` if the heartbeat proves lost state.
+    pub(super) fn checked_commit(&self, heartbeat: &Message) -> Option<u64> {
+        let log = &self.node.raft.raft_log;
+        let clamped = heartbeat.commit.min(log.last_index());
+        let has_no_effect = heartbeat.term < self.term() || heartbeat.commit <= log.committed;
+        if planted!(has_no_effect, HeartbeatCommitClamped => true) {
+            Some(clamped)
+        } else if heartbeat.index_term > 0 {
+            log.match_term(heartbeat.commit, heartbeat.index_term).then_some(heartbeat.commit)
+        } else {
+            // A log that ends with an entry of the leader's term is a prefix of the leader's log.
+            Some(if log.last_term() == heartbeat.term { clamped } else { log.committed })
+        }
+    }
+
+    /// Stops voting and starts to rejoin, after a heartbeat of `leader_term` has proved lost state.
+    pub(super) fn rejoin_after_lost_state(&mut self, leader_term: u64) {
+        self.has_detected_lost_state = true;
+        self.is_mute = true;
+        self.amends = Some(Amends::default());
+        self.node.raft.become_follower(leader_term, raft::INVALID_ID);
+        self.choose_timeout();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{EntryHead, HardState, Message, MessageKind, Output, Replica, ReplicaId, Restored, Voters};
+
+    const LEADER: ReplicaId = ReplicaId(2);
+
+    fn voters() -> Voters {
+        Voters::of(ReplicaId(1), (1..=3).map(ReplicaId).collect())
+    }
+
+    /// A follower that has committed entry 1 and holds the uncommitted entries 2 to 4, all of term 1.
+    fn follower() -> Replica {
+        let entries = (2..=4).map(|index| EntryHead { term: 1, index, descriptor: None }).collect();
+        let hard_state = HardState { term: 1, vote: 1, commit: 1 };
+        Replica::new(&voters(), Restored { hard_state, applied_index: 1, applied_term: 1, entries })
+    }
+
+    fn drain(replica: &mut Replica) -> Vec<Message> {
+        let mut sent = Vec::new();
+        while let Some(output) = replica.poll() {
+            match output {
+                Output::Persist(persist) => replica.persisted(persist.number),
+                Output::Send(_, message) => sent.push(message),
+                Output::Committed(index) => replica.applied(index),
+                Output::Confirmed(_) | Output::Lacks(_) => {}
+            }
+        }
+        sent
+    }
+
+    /// Returns the follower's commit index after a heartbeat, and whether the follower detected lost state.
+    fn after_heartbeat(term: u64, commit: u64, index_term: u64) -> (u64, bool) {
+        let mut replica = follower();
+        let heartbeat = Message { commit, index_term, ..Message::new(MessageKind::Beat, term) };
+        replica.receive(1, LEADER, heartbeat).expect("the heartbeat is valid");
+        assert_eq!(replica.is_mute(), replica.has_detected_lost_state());
+        (replica.hard_state().commit, replica.has_detected_lost_state())
+    }
+
+    #[test]
+    fn a_heartbeat_commits_an_entry_whose_term_matches() {
+        assert_eq!(after_heartbeat(2, 3, 1), (3, false));
+    }
+
+    #[test]
+    fn a_commit_index_beyond_the_log_or_on_another_entry_proves_lost_state() {
+        assert_eq!(after_heartbeat(2, 9, 2), (1, true));
+        assert_eq!(after_heartbeat(2, 3, 2), (1, true));
+    }
+
+    #[test]
+    fn a_heartbeat_without_a_term_commits_only_a_log_that_ends_in_the_leaders_term() {
+        assert_eq!(after_heartbeat(2, 9, 0), (1, false));
+        assert_eq!(after_heartbeat(2, 3, 0), (1, false));
+        assert_eq!(after_heartbeat(1, 3, 0), (3, false));
+    }
+
+    #[test]
+    fn a_replica_that_lost_state_does_not_vote_even_after_a_snapshot() {
+        let mut replica = follower();
+        let heartbeat = Message { commit: 9, index_term: 2, ..Message::new(MessageKind::Beat, 2) };
+        replica.receive(1, LEADER, heartbeat).expect("the heartbeat is valid");
+        drain(&mut replica);
+        let hard_state = HardState { commit: 5, ..replica.hard_state() };
+        let restored = Restored { hard_state, applied_index: 5, applied_term: 2, entries: Vec::new() };
+        let mut replica = replica.behind_copy(&voters(), restored);
+        let request = Message { index: 9, index_term: 2, ..Message::new(MessageKind::Vote, 3) };
+        replica.receive(2, ReplicaId(3), request).expect("the request is valid");
+        assert_eq!(drain(&mut replica), []);
+        assert!(replica.has_detected_lost_state());
+    }
+
+    #[test]
+    fn the_leader_omits_the_term_for_a_follower_that_needs_a_snapshot() {
+        let mut leader = follower();
+        leader.stand();
+        let respond = |leader: &mut Replica, from, kind, index| {
+            drain(leader);
+            leader.receive(1, ReplicaId(from), Message { index, ..Message::new(kind, 2) }).expect("valid");
+            drain(leader);
+        };
+        respond(&mut leader, 2, MessageKind::PreVoted, 0);
+        respond(&mut leader, 2, MessageKind::Voted, 0);
+        respond(&mut leader, 2, MessageKind::Appended, 5);
+        respond(&mut leader, 3, MessageKind::Appended, 4);
+        let heartbeats = |leader: &mut Replica, number| {
+            leader.confirm(number);
+            let heartbeats = drain(leader).into_iter().filter(|message| message.kind == MessageKind::Beat);
+            let mut commits: Vec<_> = heartbeats.map(|message| (message.commit, message.index_term)).collect();
+            commits.sort_unstable();
+            commits
+        };
+        assert_eq!(heartbeats(&mut leader, 1), [(4, 1), (5, 2)]);
+        leader.leave_behind(ReplicaId(3));
+        assert_eq!(heartbeats(&mut leader, 2), [(4, 0), (5, 2)]);
+    }
+}
