@@ -2,12 +2,14 @@
 //! them are `peers`.
 
 pub(crate) mod command;
+mod configurations;
 mod door;
 mod founding;
 mod grow;
 mod init;
 mod join;
 mod lead;
+mod lost_state;
 mod replace;
 mod resize;
 mod same_tier;
@@ -15,6 +17,7 @@ mod seat;
 mod seen;
 mod status;
 mod strangers;
+mod tier_owner;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use replication::{ReplicaId, Voters};
 pub(crate) use self::door::PeerDoor;
 use self::founding::Founding;
 pub(crate) use self::grow::grow;
+pub(crate) use self::lost_state::restart_on_lost_state;
 pub(crate) use self::same_tier::watch as watch_tiers;
 use crate::listen_address::bind;
 use crate::peers::Peers;
@@ -77,7 +81,6 @@ impl Part {
     /// # Errors
     /// The text is for the operator.
     pub(crate) fn take(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> Result<Self, String> {
-        let change = Arc::new(Change::none(&settings.data));
         let alone = Ok(Self { cluster: None });
         let recorded = Membership::load(&settings.data)?;
         let Some(address) = settings.peer_listen.get() else {
@@ -143,6 +146,7 @@ impl Part {
                         acknowledged: start a new node with an empty directory in its place, and run `millrace cluster replace`"
                 .to_owned());
         }
+        let change = Arc::new(Change::none(&settings.data, &membership));
         let [is_newcomer, has_lost, is_first] =
             [change.newcomer(), change.damaged(), change.first()].map(|mark| mark.is_there());
         let learners = membership.learners().collect();

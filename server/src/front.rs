@@ -249,6 +249,7 @@ fn begin_cluster(
     }
     if is_first {
         tokio::task::spawn_local(cluster::grow(Rc::clone(&door)));
+        tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&door)));
         tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&door)));
         vital("greetings", Rc::clone(&links).greet());
         let front = Rc::clone(front);

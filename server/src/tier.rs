@@ -138,8 +138,10 @@ impl Tier {
         if must_compare {
             return Ok(());
         }
+        // Only the origin of a cluster can take a tier over, because only its directory can come from a restore.
+        let is_final = is_alone || !claim.has_predecessor();
         match claim.check(bucket).await {
-            Err(Failure::Lost(why)) if is_alone || claim.was_ours(bucket).await.unwrap_or(false) => return Err(why),
+            Err(Failure::Lost(why)) if is_final || claim.was_ours(bucket).await.unwrap_or(false) => return Err(why),
             Err(Failure::Lost(why)) => tracing::warn!("the tier takes nothing yet: {why}"),
             Err(Failure::NotNow(why)) if claim.is_elsewhere(bucket).await.unwrap_or(false) => return Err(why),
             Ok(()) | Err(Failure::NotNow(_)) => {}

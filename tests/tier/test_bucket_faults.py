@@ -144,7 +144,9 @@ def test_late_buckets_are_compared_before_a_cluster_uses_them(tmp_path, driver):
     with contextlib.ExitStack() as stack:
         endpoints = [stack.enter_context(bucket.endpoint()) for bucket in (shared, shared, other)]
         for node, endpoint in zip(cluster.nodes, endpoints):
-            node.environment, endpoint.intercept = endpoint.environment, no_such_bucket
+            node.environment = endpoint.environment
+            # `cluster init` needs to see that the bucket has no owner. The probes fail until later.
+            endpoint.intercept = lambda request: "/owner" not in request.key and no_such_bucket(request)
         stack.enter_context(cluster)
         endpoints[0].intercept = endpoints[1].intercept = no_fault
         wait_until(lambda: shared.keys("catalog/"), "the majority to use its bucket")

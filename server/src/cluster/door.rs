@@ -10,7 +10,7 @@ use engine::event::{Append, LeadOrder, Op, Reply, SessionId};
 use engine::shard::GroupsShown;
 use engine::wire::Line;
 use model::{Failure, GroupId, Rejected, ShardId, Unavailable};
-use replication::ReplicaId;
+use replication::{PeerRejection, ReplicaId};
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
@@ -122,12 +122,18 @@ impl PeerDoor {
             Hello::Change { membership } => {
                 let taken =
                     self.of_cluster(caller).and_then(|()| self.peers.change.take(&self.peers.membership, &membership));
-                say(&mut stream, &Welcome::from(taken)).await
+                let responded = say(&mut stream, &Welcome::from(taken)).await;
+                if self.is_removed() {
+                    // The restart finds that this node is not a member, and exits with that message.
+                    tracing::info!("node was removed from the cluster; stopping");
+                    process::end_to_begin_again()?;
+                }
+                responded
             }
             Hello::BeginAgain => {
                 let asked = self.of_cluster(caller).and_then(|()| {
                     // One that was taken out only has to end.
-                    if self.peers.change.has_place(self.peers.me) {
+                    if !self.is_removed() {
                         self.health.certificates.would_start()?;
                     }
                     tracing::info!("another node of the cluster asks this one to begin again");
@@ -156,20 +162,26 @@ impl PeerDoor {
                 }
                 Ok(())
             }
-            Hello::Link { lane, cluster, from, to, protocol, version, lives } => {
+            Hello::Link { lane, cluster, from, to, protocol, version, lives, configurations } => {
                 let Peers { me, membership, .. } = &self.peers;
                 let spoken = Protocols::OURS.with(protocol);
+                let admitted = self.peers.change.filter().admit(from.into(), configurations.map(Into::into));
                 let why = if cluster != membership.cluster {
                     format!("it is of cluster {}, not of {cluster}", membership.cluster)
                 } else if to.0 != me.0 {
                     format!("here is node {}, not {to}: a directory was moved, or an address", NodeId(me.0))
-                } else if from.0 != me.0 && self.member(from).is_none() {
+                } else if from.0 != me.0 && admitted == Err(PeerRejection::NotMember) {
                     format!(
                         "it knows no node {from} of this cluster. One that was replaced or taken out must not run any more; of a new one it hears in a \
                          moment"
                     )
                 } else if from.0 == me.0 || !self.is_from(caller, from) {
                     format!("it is not node {from} of this cluster")
+                } else if let Err(PeerRejection::Conflict { local, peer }) = admitted {
+                    format!(
+                        "conflicting cluster configurations: node {to} has {local} and node {from} has {peer}. Run \
+                         `millrace cluster status`, and finish the interrupted membership change"
+                    )
                 } else if let Some(protocol) = spoken {
                     if let Some(lives) = lives
                         && let Some(life) = self.peers.meet(from, &lives).await
@@ -210,7 +222,7 @@ impl PeerDoor {
     /// Refuses whoever has no node's key.
     fn of_cluster(&self, caller: Caller) -> Result<(), String> {
         let Peers { membership, change, .. } = &self.peers;
-        let mut nodes = membership.nodes.iter().filter(|node| !change.is_lost(node.id.into()));
+        let mut nodes = membership.nodes.iter().filter(|node| change.filter().is_member(node.id.into()));
         let is_one = nodes.any(|node| caller == Caller::Known(node.key));
         is_one.then_some(()).ok_or_else(|| "only a node of the cluster may ask for that".to_owned())
     }
@@ -218,7 +230,12 @@ impl PeerDoor {
     /// A node that is part of the cluster now.
     fn member(&self, node: NodeId) -> Option<&Member> {
         let Peers { membership, change, .. } = &self.peers;
-        membership.member(node.into()).filter(|member| !change.is_lost(member.id.into()))
+        membership.member(node.into()).filter(|member| change.filter().is_member(member.id.into()))
+    }
+
+    /// Whether this node has recorded its own removal.
+    fn is_removed(&self) -> bool {
+        !self.peers.change.filter().is_member(self.peers.me)
     }
 
     /// Whether a connection was opened by this node.
@@ -243,6 +260,7 @@ impl PeerDoor {
         let shown = self.peers.leaders.shown();
         About {
             cluster: Some((*self.peers.membership).clone()),
+            next_cluster: self.peers.change.next().cloned(),
             zone: self.peers.zone.to_string(),
             mute_count: self.mute_count().max(u64::from(!self.peers.change.unsettled().is_empty())),
             leaders: self.peers.leaders.groups().filter_map(leader).map(|(group, leader)| (group.0, leader)).collect(),
@@ -260,10 +278,10 @@ impl PeerDoor {
         }
     }
 
-    /// Refuses a node whose place another has taken since it opened its link.
+    /// Rejects a node that was removed or replaced after it opened its connection.
     fn still_counts(&self, node: ReplicaId) -> io::Result<()> {
-        let is_lost = self.peers.change.is_lost(node);
-        if is_lost { Err(io::Error::other("another node has taken its place")) } else { Ok(()) }
+        let is_member = self.peers.change.filter().is_member(node);
+        if is_member { Ok(()) } else { Err(io::Error::other("the node was removed or replaced")) }
     }
 
     /// Serves a replication connection, on which this end sends only keepalives.

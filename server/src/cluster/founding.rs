@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::door::ACCEPT_PAUSE;
 use super::join::Join;
 use super::strangers::Strangers;
+use super::tier_owner::check_tier_owner;
 use crate::listen_address::bind;
 use crate::log;
 use crate::peers::certified::Certified;
@@ -33,6 +34,8 @@ struct Waiting {
     about: About,
     shards_count: u16,
     data: PathBuf,
+    /// The value of `--tier`.
+    tier_url: String,
     identity: Arc<Identity>,
     /// What whoever asks has to know, where others than those on this machine can.
     code: Option<JoinCode>,
@@ -63,11 +66,12 @@ impl Founding {
             None => Some(JoinCode::new(key).map_err(failed)?),
         };
         let shards_count = directory.placement.shards_count;
-        let waiting = Waiting { about, shards_count, data: data.clone(), identity: Arc::clone(identity), code };
+        let (data, tier_url) = (data.clone(), settings.tier.clone());
+        let waiting = Waiting { about, shards_count, data, tier_url, identity: Arc::clone(identity), code };
         let (address, mut listeners) = bind(address, 1).map_err(failed)?;
         let listener = listeners.pop().expect("one was asked for");
         tracing::info!(%address, node = %id, "waiting to become part of a cluster");
-        let code = code.map(|code| format!("{code}@")).unwrap_or_default();
+        let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
         if let Some(join) = join {
             join.begin(id).map_err(failed)?;
             log::print(format!(
@@ -156,6 +160,9 @@ async fn answer(waiting: Arc<Waiting>, stream: TcpStream, joined: mpsc::Sender<M
                 let turn = joined.try_reserve();
                 let is_taken = turn.is_err().then(|| "it is becoming part of a cluster just now".to_owned());
                 if let Some(why) = is_taken.or_else(|| waiting.refusal(&membership, code.as_deref())) {
+                    return say(&mut stream, &Welcome::Refused { why }).await;
+                }
+                if let Err(why) = check_tier_owner(&waiting.tier_url, &membership).await {
                     return say(&mut stream, &Welcome::Refused { why }).await;
                 }
                 if waiting.about.has_data {

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::configurations::{latest, recording_order};
 use super::same_tier::have_one_tier;
 use super::seat::{Seat, Unheard, found_at, hear_from, is_up, join};
 use crate::peers::channel;
@@ -21,7 +22,8 @@ use crate::peers::membership::{Member, Membership, NodeId};
 /// # Errors
 /// The text is for the operator.
 pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), seat: &Seat) -> Result<String, String> {
-    let (me, now) = member_of(data)?;
+    let (me, local) = member_of(data)?;
+    let now = latest(local, &me).await;
     let gone = lost_as_well(&now, lost, also_lost).await?;
     let successor = found_at(seat).await?;
     let next = changed(&now, lost, &successor, seat).await?;
@@ -66,17 +68,34 @@ pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), s
 
 /// The cluster with the new node in it.
 async fn changed(now: &Membership, lost: &str, successor: &About, seat: &Seat) -> Result<Membership, String> {
-    let is_in = now.nodes.iter().any(|node| node.id == successor.id);
-    if is_in && now.changes > 0 {
-        // An earlier call came so far.
-        return Ok(now.clone());
+    if let Some(member) = now.member(successor.id.into()) {
+        if member.address != seat.address {
+            return Err(format!(
+                "node {} is part of a cluster already, at {}, and its address cannot be changed. Start it at that \
+                 address, or replace it with a node that has a new data directory",
+                member.id, member.address
+            ));
+        }
+        // A node can replace another at the same address, so only its id shows that it was named as the lost one.
+        let is_lost_gone = named(now, lost).map_or(true, |node| node == member && node.address == lost);
+        if now.changes > 0 && is_lost_gone {
+            // An earlier call came so far.
+            return Ok(now.clone());
+        }
     }
     let lost = named(now, lost)?;
     if now.origin.is_some_and(|origin| origin.is_alone && origin.node == lost.id) {
-        return Err(format!("node {} alone has all that there is: without it nothing is left to go on with", lost.id));
+        return Err(format!(
+            "node {} alone has all that there is, because it has not promoted any other node yet. Recover it from a \
+             backup, or with `millrace restore`",
+            lost.id
+        ));
     }
-    if successor.cluster.is_some() {
+    if successor.cluster.is_some() || now.member(successor.id.into()).is_some() {
         return Err(format!("node {} is part of a cluster already: start one with a new data directory", successor.id));
+    }
+    if successor.has_data {
+        return Err(format!("node {} has data: start one with a new data directory", successor.id));
     }
     is_lost(lost).await?;
     Ok(now.with(lost.id, seat.member(successor)))
@@ -125,19 +144,21 @@ pub(super) async fn catch_up<'a>(
     me: &Identity,
     now: &Membership,
 ) -> Result<(), String> {
+    let nodes: Vec<&Member> = nodes.into_iter().collect();
     let mut behind = Vec::new();
-    for node in nodes {
-        let about = hear_soon(node).await.map_err(all_take_part)?;
-        let before = about.cluster.as_ref();
-        // The node that was alone gives the others their votes itself, and has to lead when they get them.
-        if before.and_then(Membership::grown).as_ref() == Some(now) {
-            return Err("all nodes are getting their votes: wait until `millrace cluster status` says that all is well, and say this again".to_owned());
-        }
-        if before != Some(now) {
-            behind.push(node);
+    for node in &nodes {
+        if hear_soon(node).await.map_err(all_take_part)?.cluster.as_ref() != Some(now) {
+            behind.push(*node);
         }
     }
-    record(behind.iter().copied(), me, now).await?;
+    if behind.is_empty() {
+        return Ok(());
+    }
+    record(nodes, me, now).await?;
+    // With a node lost, a group's only electable replica may be on the node that restarts last.
+    for node in &behind {
+        restart(node, me, now, |_| true).await?;
+    }
     for node in behind {
         begin_again(node, me, now).await?;
     }
@@ -216,21 +237,30 @@ pub(super) async fn record<'a>(
     me: &Identity,
     next: &Membership,
 ) -> Result<(), String> {
-    for node in nodes {
-        ask_soon(node, me, &Hello::Change { membership: next.clone() }).await?;
+    let nodes: Vec<&Member> = nodes.into_iter().collect();
+    let mut responses = Vec::new();
+    for node in &nodes {
+        responses.push(hear_soon(node).await.map_err(all_take_part)?);
+    }
+    for node in recording_order(&nodes, &responses, next).await? {
+        ask_soon(&node, me, &Hello::Change { membership: next.clone() }).await?;
     }
     Ok(())
 }
 
 /// Returns when a node serves with the new cluster in force.
 pub(super) async fn begin_again(node: &Member, me: &Identity, next: &Membership) -> Result<(), String> {
+    restart(node, me, next, |about| about.leaders.len() == about.groups_count as usize + 1).await
+}
+
+/// Restarts a node unless `next` is active there, and waits until `next` is active and the node `is_ready`.
+async fn restart(node: &Member, me: &Identity, next: &Membership, is_ready: fn(&About) -> bool) -> Result<(), String> {
     let is_so = |about: &About| about.cluster.as_ref() == Some(next);
-    let knows_all = |about: &About| about.leaders.len() == about.groups_count as usize + 1;
     if !is_so(&hear_soon(node).await?) {
         ask_soon(node, me, &Hello::BeginAgain).await?;
     }
     let begun = Instant::now();
-    while !hear_from(node).await.is_ok_and(|about| is_so(&about) && knows_all(&about)) {
+    while !hear_from(node).await.is_ok_and(|about| is_so(&about) && is_ready(&about)) {
         if begun.elapsed() > BEGIN_TIME_MAX {
             return Err(format!(
                 "node {} at {} has not come back since it was asked to begin again: see its log, start it, and say the same once more",

@@ -8,6 +8,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::configurations::latest;
 use super::door::LAG_MAX;
 use super::replace::{SILENCE_MAX, ask, begin_again, catch_up, lost_as_well, member_of, named, record};
 use super::same_tier::have_one_tier;
@@ -22,7 +23,8 @@ use crate::peers::membership::{Member, Membership};
 /// # Errors
 /// The text is for the operator.
 pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
-    let (me, mut cluster) = member_of(data)?;
+    let (me, local) = member_of(data)?;
+    let mut cluster = latest(local, &me).await;
     let mut found = Vec::new();
     for seat in seats {
         found.push((seat, found_at(seat).await?));
@@ -67,7 +69,8 @@ pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
 /// # Errors
 /// The text is for the operator.
 pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> Result<String, String> {
-    let (me, cluster) = member_of(data)?;
+    let (me, local) = member_of(data)?;
+    let cluster = latest(local, &me).await;
     let gone = lost_as_well(&cluster, node, also_lost).await?;
     let is_left = |node: &&Member| !gone.contains(&node.id);
     let going = match named(&cluster, node) {
@@ -103,8 +106,8 @@ pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
     wait_until_it_serves(&cluster, &staying, false).await?;
     record(here(), &me, &next).await?;
     if is_up {
-        // It finds that it is none of them.
-        ask(going, &me, &Hello::BeginAgain).await?;
+        // The node is fenced and stops by itself, so this may fail. Only version 0.2.0 needs the request.
+        let _ = ask(going, &me, &Hello::BeginAgain).await;
     }
     put_in_force(&next, &staying, &me).await?;
     Ok(format!("node {} is none of the cluster any more: {}", going.id, bears(&next)))

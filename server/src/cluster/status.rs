@@ -8,6 +8,7 @@ use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
 use serde::Serialize;
 
+use super::configurations::report_differences;
 use super::same_tier::difference;
 use super::seat::who;
 use super::seen::{Seen, leaders, look_at};
@@ -88,6 +89,7 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
         let other = |about: &mut About| about.cluster.as_ref().is_some_and(|of| of.cluster != membership.cluster);
         strays.extend(node.about.take_if(other).map(|about| about.id));
     }
+    report_differences(&mut seen, about.id, &membership)?;
     let agreed = leaders(&seen, about.groups_count);
     let up = seen.iter().filter(|node| node.about.is_some()).count();
     let (nodes, groups) = (seen.len(), about.groups_count as usize + 1);

@@ -98,7 +98,7 @@ impl Others {
         self.silent.borrow_mut().retain(|_, until| *until > now);
         let (mut parts, mut missing) = (JoinSet::new(), Missing::new());
         for node in &membership.nodes {
-            let is_there = !change.is_lost(node.id.into()) && !self.silent.borrow().contains_key(&node.id);
+            let is_there = change.filter().is_member(node.id.into()) && !self.silent.borrow().contains_key(&node.id);
             if node.id.0 != me.0 && is_there {
                 missing.insert(node.id, None);
                 let (peers, node, question) = (self.peers.clone(), node.clone(), question.clone());

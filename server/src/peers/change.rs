@@ -2,10 +2,9 @@
 //! Each records that while it serves, and listens to the lost one no more; the rest is in force after its next start.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
-use replication::ReplicaId;
+use replication::PeerFilter;
 
 use super::membership::{Mark, Membership};
 
@@ -13,29 +12,37 @@ use super::membership::{Mark, Membership};
 #[derive(Debug)]
 pub(crate) struct Change {
     data: PathBuf,
-    /// 0: nobody.
-    lost: AtomicU64,
+    /// The filter that applies until a change is recorded.
+    initial_filter: PeerFilter,
+    /// The recorded change and the filter that follows from it. A process records at most one change.
+    recorded: OnceLock<(Membership, PeerFilter)>,
     /// Held while something is recorded: others may come through other fronts.
     recording: Mutex<()>,
 }
 
 impl Change {
-    /// None yet. `data` is the data directory.
+    /// Returns the state of a node that has started with the membership `active`. `data` is the data directory.
     #[must_use]
-    pub(crate) fn none(data: &Path) -> Self {
-        Self { data: data.to_owned(), lost: AtomicU64::new(0), recording: Mutex::new(()) }
+    pub(crate) fn none(data: &Path, active: &Membership) -> Self {
+        let mut initial_filter = PeerFilter::new(&active.configuration());
+        // The origin counts the learners' votes before they record that step (ADR 0018). This is safe because the
+        // origin is the only voter, and therefore the first node to record any other step.
+        if let Some(grown) = active.grown() {
+            initial_filter.record(&grown.configuration());
+        }
+        Self { data: data.to_owned(), initial_filter, recorded: OnceLock::new(), recording: Mutex::new(()) }
     }
 
-    /// Whether a node is none of the cluster any more.
+    /// Returns the filter that decides which peers this node receives messages from.
     #[must_use]
-    pub(crate) fn is_lost(&self, node: ReplicaId) -> bool {
-        self.lost.load(Ordering::Acquire) == node.0
+    pub(crate) fn filter(&self) -> &PeerFilter {
+        self.recorded.get().map_or(&self.initial_filter, |(_, filter)| filter)
     }
 
-    /// Whether a node is part of the cluster as that is recorded, for all that is known.
+    /// Returns the membership that this node has recorded for its next start, if it differs from the active one.
     #[must_use]
-    pub(crate) fn has_place(&self, node: ReplicaId) -> bool {
-        Membership::load(&self.data).ok().flatten().is_none_or(|recorded| recorded.member(node).is_some())
+    pub(crate) fn next(&self) -> Option<&Membership> {
+        self.recorded.get().map(|(next, _)| next)
     }
 
     /// Records what the cluster is from now on. `now` is in force.
@@ -45,20 +52,26 @@ impl Change {
     pub(crate) fn take(&self, now: &Membership, next: &Membership) -> Result<(), String> {
         let _recording = self.recording.lock().unwrap_or_else(PoisonError::into_inner);
         let recorded = Membership::load(&self.data)?;
-        if recorded.as_ref() == Some(next) {
+        let is_recorded = recorded.as_ref() == Some(next);
+        if is_recorded && now == next {
             return Ok(());
         }
-        if recorded.as_ref() != Some(now) {
-            return Err("it has recorded another change, which is in force after its next start".to_owned());
+        if !is_recorded && recorded.as_ref() != Some(now) {
+            return Err(format!("it has recorded a different membership change. {FINISH_OTHER_CHANGE}"));
         }
-        let lost = now.lost_by(next);
-        if lost.is_none() && !now.leads_to(next) {
-            return Err("that does not follow from what it knows of the cluster".to_owned());
+        if !now.precedes(next) {
+            let (active, next) = (now.configuration().id(), next.configuration().id());
+            return Err(format!(
+                "configuration {next} cannot follow its configuration {active}. {FINISH_OTHER_CHANGE}"
+            ));
         }
+        // A retry writes the file again, because an attempt can fail between the rename and the directory sync.
         next.record(&self.data).map_err(|error| format!("it cannot record it: {error}"))?;
-        if let Some(lost) = lost {
-            self.lost.store(lost.0, Ordering::Release);
-        }
+        self.recorded.get_or_init(|| {
+            let mut filter = self.initial_filter.clone();
+            filter.record(&next.configuration());
+            (next.clone(), filter)
+        });
         Ok(())
     }
 
@@ -86,3 +99,5 @@ impl Change {
         Mark::first(&self.data)
     }
 }
+
+const FINISH_OTHER_CHANGE: &str = "Finish the interrupted `millrace cluster` command first, by running it on that node";

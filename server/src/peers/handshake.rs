@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::shard::GroupLed;
 use engine::wire::Parcel;
+use replication::{AcceptedConfigurations, ConfigurationId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -44,7 +45,31 @@ pub(crate) enum Hello {
         protocol: Protocols,
         version: String,
         lives: Option<Vec<Life>>,
+        /// Version 0.2.0 neither sends nor reads this field.
+        #[serde(default)]
+        configurations: Option<Configurations>,
     },
+}
+
+/// The wire form of [`AcceptedConfigurations`]. Each configuration is a number and a hash.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Configurations {
+    active: (u32, u64),
+    next: Option<(u32, u64)>,
+}
+
+impl From<AcceptedConfigurations> for Configurations {
+    fn from(AcceptedConfigurations { active, next }: AcceptedConfigurations) -> Self {
+        let pair = |id: ConfigurationId| (id.number, id.hash);
+        Self { active: pair(active), next: next.map(pair) }
+    }
+}
+
+impl From<Configurations> for AcceptedConfigurations {
+    fn from(Configurations { active, next }: Configurations) -> Self {
+        let id = |(number, hash)| ConfigurationId { number, hash };
+        Self { active: id(active), next: next.map(id) }
+    }
 }
 
 /// What a link carries.
@@ -124,6 +149,9 @@ pub(crate) struct About {
     pub(crate) zone: String,
     /// None while it waits for one.
     pub(crate) cluster: Option<Membership>,
+    /// The membership that the node has recorded for its next start, if it differs from `cluster`.
+    #[serde(default)]
+    pub(crate) next_cluster: Option<Membership>,
     /// It serves alone while it waits, and others get what it has.
     #[serde(default)]
     pub(crate) has_data: bool,
@@ -183,6 +211,12 @@ impl From<&GroupLed> for Led {
 }
 
 impl About {
+    /// Returns the latest membership that the node has recorded, whether it is active or not.
+    #[must_use]
+    pub(crate) fn recorded(&self) -> Option<&Membership> {
+        self.next_cluster.as_ref().or(self.cluster.as_ref())
+    }
+
     /// A node of this version that knows of nobody and leads nothing.
     #[must_use]
     pub(crate) fn new(id: NodeId, key: Fingerprint, groups_count: u32) -> Self {
@@ -193,6 +227,7 @@ impl About {
             groups_count,
             zone: String::new(),
             cluster: None,
+            next_cluster: None,
             has_data: false,
             mute_count: 0,
             leaders: Vec::new(),

@@ -143,6 +143,16 @@ impl JoinCode {
         Ok(Self { half_fingerprint: half(of), secret: random()? })
     }
 
+    /// Returns the code as the operator passes it on the command line.
+    ///
+    /// A leading `-` would be parsed as a flag, so it is written as `+`, the same digit in standard base64. The peer
+    /// protocol uses the [`fmt::Display`] form, which version 0.2.0 can parse.
+    #[must_use]
+    pub(crate) fn to_argument(self) -> String {
+        let text = self.to_string();
+        text.strip_prefix('-').map_or_else(|| text.clone(), |rest| format!("+{rest}"))
+    }
+
     /// Whether it was said by the node with this key.
     #[must_use]
     pub(crate) fn is_of(&self, node: Fingerprint) -> bool {
@@ -180,7 +190,8 @@ impl FromStr for JoinCode {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bytes: Option<[u8; 32]> = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+        let decoded = URL_SAFE_NO_PAD.decode(text.replace('+', "-"));
+        let bytes: Option<[u8; 32]> = decoded.ok().and_then(|bytes| bytes.try_into().ok());
         let bytes = bytes
             .ok_or_else(|| format!("`{text}` is not the code that a node shows while it waits for its cluster"))?;
         let (half_fingerprint, secret) = bytes.split_at(16);
@@ -213,5 +224,14 @@ mod tests {
         assert!(code.is(&code.to_string()));
         assert!(!code.is(&JoinCode::new(node).expect("randomness").to_string()));
         assert!(!code.is("") && "abc".parse::<JoinCode>().is_err());
+    }
+
+    #[test]
+    fn no_join_code_looks_like_a_flag() {
+        for first_byte in 0..=u8::MAX {
+            let code = JoinCode::new(Fingerprint([first_byte; 32])).expect("randomness");
+            assert!(!code.to_argument().starts_with('-'));
+            assert_eq!((code.to_argument().parse(), code.to_string().parse()), (Ok(code), Ok(code)));
+        }
     }
 }

@@ -161,6 +161,7 @@ impl Links {
             protocol: Protocols::OURS,
             version: version::FULL.to_owned(),
             lives: Some(self.peers.lives.own()),
+            configurations: Some(self.peers.change.filter().accepted().into()),
         };
         let asked = Instant::now();
         say(&mut stream, &hello).await?;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use replication::ReplicaId;
+use replication::{Configuration, ReplicaId};
 use serde::{Deserialize, Serialize};
 
 use super::identity::Fingerprint;
@@ -220,6 +220,18 @@ impl Membership {
         let mut changed = self.nodes.iter().zip(&next.nodes).filter(|(old, new)| old.id != new.id);
         let (lost, successor) = changed.next()?;
         (self.with(lost.id, successor.clone()) == *next).then_some(lost.id)
+    }
+
+    /// Returns whether `next` is a valid next step: a resize or a replacement.
+    #[must_use]
+    pub(crate) fn precedes(&self, next: &Self) -> bool {
+        self.leads_to(next) || self.lost_by(next).is_some()
+    }
+
+    /// Returns the part of the membership that determines quorums.
+    #[must_use]
+    pub(crate) fn configuration(&self) -> Configuration {
+        Configuration { number: self.changes, members: self.ids().collect(), learners: self.learners().collect() }
     }
 
     /// All of them, in order.

@@ -49,6 +49,11 @@ impl Claim {
         whole_file::put(data, TAKEN_FROM, owner)
     }
 
+    /// Returns whether this server or cluster continues an earlier one, whose tier it may take over.
+    pub(crate) const fn has_predecessor(&self) -> bool {
+        !self.before.is_empty()
+    }
+
     /// Whether records of this server are in the tier.
     pub(crate) fn is_used(&self) -> bool {
         self.is_used.load(Relaxed)

@@ -1,0 +1,36 @@
+//! Restart of a node whose replicas have detected lost state.
+//!
+//! The handshake recognises most old backups (ADR 0026), but not one that is only seconds old. A leader's heartbeat can
+//! still prove that a replica lost entries. The whole data directory is then suspect, so the node writes the `damaged`
+//! marker and restarts. It does not vote in any group until it has caught up.
+
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::PeerDoor;
+use crate::process;
+
+/// Waits until a replica detects lost state, and then restarts the node as non-voting.
+pub(crate) async fn restart_on_lost_state(door: Rc<PeerDoor>) {
+    while !door.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    tracing::error!(
+        "this data directory is an old copy: it lacks entries that this node had acknowledged. The node restarts, and \
+         does not vote until it has caught up"
+    );
+    while let Err(error) = mark_and_restart(&door).await {
+        tracing::error!(%error, "failed to restart as non-voting; retrying");
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn mark_and_restart(door: &PeerDoor) -> io::Result<()> {
+    let marker = door.peers.change.damaged();
+    tokio::task::spawn_blocking(move || marker.begin()).await??;
+    process::end_to_begin_again()
+}
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);

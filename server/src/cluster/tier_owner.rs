@@ -1,0 +1,43 @@
+//! The check that a new, empty cluster does not start on the tier of another cluster.
+//!
+//! Nodes that have lost all their disks look like new nodes. If they formed a cluster on the old bucket, they would
+//! issue sequence numbers again that clients already know. Only the bucket can distinguish the two situations, so a
+//! node reads the bucket's owner when it is asked to join, and refuses if it cannot.
+
+use std::time::Duration;
+
+use tiering::bucket::Bucket;
+
+use crate::peers::membership::Membership;
+
+/// Checks that a node whose `--tier` is `url` may join `membership`. An empty `url` means no tier.
+///
+/// # Errors
+///
+/// A message for the operator, if the cluster is new and empty, and the tier has another owner or is unreachable.
+pub(super) async fn check_tier_owner(url: &str, membership: &Membership) -> Result<(), String> {
+    // An existing cluster has claimed its tier already, and an origin claims the tier when it starts.
+    if url.is_empty() || membership.changes > 0 || membership.origin.is_some() {
+        return Ok(());
+    }
+    let bucket = Bucket::open(url)?;
+    let owner = match tokio::time::timeout(TIMEOUT, bucket.owner()).await {
+        Ok(owner) => owner.map_err(|failure| failure.to_string()),
+        Err(_) => Err(format!("no response within {} s", TIMEOUT.as_secs())),
+    };
+    match owner {
+        Ok(Some((_, owner))) if owner != membership.cluster.to_string() => Err(format!(
+            "its tier `{url}` belongs to another server or cluster, {owner}, and an empty cluster would issue the same \
+             sequence numbers again. To recover that data, run `millrace restore` into a new data directory for the \
+             first node. To start empty, use another bucket or prefix"
+        )),
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!(
+            "it cannot check that its tier `{url}` is unused: {error}. A cluster can be created only while its tier is \
+             reachable"
+        )),
+    }
+}
+
+/// Shorter than the time for which `millrace cluster init` waits for the response.
+const TIMEOUT: Duration = Duration::from_secs(4);
