@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use crate::cluster::operator::Procedure;
 use crate::cluster::{Seeds, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::history::write_jsonl;
@@ -42,6 +43,9 @@ pub struct SimArgs {
     /// Shards of the classes Standard and Express, which nodes take from each other, and the names of their streams
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list"])]
     pub classes: bool,
+    /// A procedure that an operator repeats on a cluster while faults continue. Use `membership` with 4 or 5 nodes
+    #[arg(long, value_name = "PROCEDURE", requires = "nodes", conflicts_with = "multi_shard")]
+    pub operator: Option<Procedure>,
     /// Only these faults, by comma; `none`; or `list` to see their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
@@ -103,6 +107,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
             within: args.within.map(Duration::from_secs),
             twice: args.twice,
             has_tier: args.tier,
+            procedure: args.operator,
         };
         let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
         let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };

@@ -20,7 +20,7 @@ use engine::log::{Geometry, SegmentNo};
 use engine::shard::{EXTENT_BYTES_MIN, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{BasinId, GroupId, Routes, ShardId, TokenId};
-use replication::{ReplicaId, Voters};
+use replication::{PeerFilter, ReplicaId, Voters};
 
 use crate::bucket::{Bucket, SLOW_DOWN};
 use crate::cluster::clients::{CLIENTS, STREAMS, Sent, Written};
@@ -29,6 +29,7 @@ use crate::cluster::grow::Growth;
 use crate::cluster::holds::Holds;
 use crate::cluster::leases::{Fence, Wish, Worker};
 use crate::cluster::lives::Mayor;
+use crate::cluster::operator::Operator;
 use crate::cluster::passed::Passed;
 use crate::cluster::readers::Reader;
 use crate::cluster::sessions::Session;
@@ -38,6 +39,7 @@ use crate::disk::{Disk, Tear, Work, WorkId};
 use crate::payload::Attempt;
 use crate::rng::Rng;
 
+mod backups;
 mod clients;
 mod damage;
 mod finish;
@@ -46,7 +48,9 @@ mod grow;
 mod holds;
 mod leases;
 mod lives;
+mod membership;
 pub(crate) mod multi_shard;
+pub(crate) mod operator;
 mod passed;
 mod readers;
 mod replace;
@@ -78,6 +82,9 @@ struct Node {
     lane: VecDeque<Request>,
     /// The voters that it was started with: others may be recorded since.
     runs_with: Voters,
+    /// The number of the configuration in `config`.
+    configuration_number: u32,
+    filter: PeerFilter,
     is_called: bool,
     timer_us: Option<u64>,
     paused_until_us: u64,
@@ -117,6 +124,7 @@ enum What {
     Fault,
     Grow,
     Resize,
+    Operate,
 }
 
 /// Somebody who does something now and then: each by its place among its kind.
@@ -167,6 +175,7 @@ struct Cluster {
     /// The node with damage that nobody may have met yet.
     flawed: Option<usize>,
     growth: Growth,
+    operator: Option<Operator>,
     routes: Routes,
     basin: Option<BasinId>,
     pending: BTreeMap<u64, Asked>,
@@ -212,6 +221,9 @@ struct Counts {
     copies: u64,
     /// Nodes that have lost their disk, and came back as another.
     replaced: u64,
+    /// Membership commands that stopped after some nodes had recorded their step.
+    steps_interrupted: u64,
+    backups_restored: u64,
     /// Times that a log was damaged.
     damaged: u64,
     /// Objects stored in the tier, and reads that went there.
@@ -254,6 +266,8 @@ impl Cluster {
             life: 0,
             lane: VecDeque::new(),
             runs_with: Voters::sole(),
+            configuration_number: 0,
+            filter: PeerFilter::new(&operator::configuration(&Voters::sole(), 0)),
             is_called: false,
             timer_us: None,
             paused_until_us: 0,
@@ -283,6 +297,7 @@ impl Cluster {
             has_faults: true,
             flawed: None,
             growth: Growth::Done,
+            operator: None,
             routes,
             basin: None,
             pending: BTreeMap::new(),
@@ -346,6 +361,10 @@ impl Cluster {
                 self.resize();
                 return Ok(());
             }
+            What::Operate => {
+                self.operate();
+                return Ok(());
+            }
             What::Fault => {
                 self.disturb()?;
                 let after_us = self.rng.after(400_000);
@@ -364,7 +383,7 @@ impl Cluster {
             _ if life != self.nodes[node].life && !matches!(what, What::Heard { .. }) => return Ok(()),
             _ if self.nodes[node].shard.is_none() => return Ok(()),
             // A node that has begun again takes no link of one that it does not know.
-            What::Heard { from, .. } if !self.nodes[node].runs_with.all.contains(&from) => return Ok(()),
+            What::Heard { from, .. } if !self.nodes[node].filter.is_member(from) => return Ok(()),
             _ if self.nodes[node].paused_until_us > self.now_us => {
                 let after_us = self.nodes[node].paused_until_us - self.now_us;
                 self.soon(after_us, node, what);
@@ -395,7 +414,7 @@ impl Cluster {
                 let message = PeerMessage::decode(&message).map_err(|_| "a message is none".to_owned())?;
                 Event::Peer { from, group, message, frames }
             }
-            What::Restart | What::Stop | What::Act(_) | What::Fault | What::Grow | What::Resize => {
+            What::Restart | What::Stop | What::Act(_) | What::Fault | What::Grow | What::Resize | What::Operate => {
                 unreachable!("done above")
             }
         };
@@ -417,6 +436,9 @@ impl Cluster {
         let stats = shard.stats();
         if stats.peers_refused_total > 0 {
             return Err(format!("node {node} refuses what an honest one says"));
+        }
+        if stats.groups.has_lost_state && !self.runs_on_old_backup(node) {
+            return Err(format!("node {node} detects lost state, but was not started from a backup"));
         }
         self.counts.copies +=
             stats.groups_copied_total - std::mem::replace(&mut self.nodes[node].copied, stats.groups_copied_total);
@@ -502,7 +524,7 @@ impl Cluster {
         let me = self.nodes[from].config.voters.me;
         let to = self.nodes.iter().position(|node| node.config.voters.me == to && node.hosts(group));
         // Whoever does not know a node refuses its links.
-        let is_heard = |to: &usize| !self.is_cut(from, *to) && self.nodes[*to].runs_with.all.contains(&me);
+        let is_heard = |to: &usize| !self.is_cut(from, *to) && self.accepts(from, *to);
         let Some(to) = to.filter(is_heard) else { return };
         let copies = if self.has_faults { self.rng.pick(&COPIES) } else { 1 };
         for _ in 0..copies {
@@ -553,6 +575,7 @@ impl Cluster {
     fn restart(&mut self, node: usize) -> Result<(), Broken> {
         self.nodes[node].mono_ahead_us = self.rng.below(3_600_000_000);
         let now = self.now(node);
+        self.nodes[node].activate_configuration(self.growth != Growth::Done);
         let (mut machine, mut recovered) = self.nodes[node].recover()?;
         let Node { config, disk, shard, runs_with, lane, tokens, .. } = &mut self.nodes[node];
         lane.clear();
@@ -598,6 +621,8 @@ impl Cluster {
         let (node, other) = (self.rng.at(self.nodes.len()), self.rng.at(self.nodes.len()));
         let until_us = self.now_us + self.rng.between(10_000, 1_500_000);
         match self.rng.below(16) {
+            // An operator's procedures wait until no node lacks data, which these faults would make rare.
+            11 | 14 | 15 if self.operator.is_some() => {}
             15 => self.nodes[node].full_until_us = self.now_us + self.rng.between(100_000, 20_000_000),
             11 => self.replace(node),
             14 => self.damage(node),

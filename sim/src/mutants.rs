@@ -15,6 +15,7 @@ use clap::Args;
 
 use model::mutation::{Mutation, choose};
 
+use crate::cluster::operator::Procedure;
 use crate::coverage::Fault;
 use crate::plan::Plan;
 use crate::run::{Outcome, catch_panics, run};
@@ -130,13 +131,18 @@ enum Stage {
     Node { has_tier: bool },
     Cluster { has_tier: bool },
     Classes,
+    Operator(Procedure),
 }
 
 impl Stage {
     /// Where a bug can be seen.
     const fn of(mutation: Mutation) -> Self {
         let has_tier = mutation.is_of_tier();
-        if mutation.is_of_classes() {
+        if matches!(mutation, Mutation::RemovedNodeNotFenced | Mutation::ConfigurationsNotCompared) {
+            Self::Operator(Procedure::Membership)
+        } else if matches!(mutation, Mutation::HeartbeatCommitClamped) {
+            Self::Operator(Procedure::Backups)
+        } else if mutation.is_of_classes() {
             Self::Classes
         } else if mutation.is_of_clusters() {
             Self::Cluster { has_tier }
@@ -169,7 +175,13 @@ impl Bench {
                 (simulated_us, violation.map(|(violation, _)| violation))
             }
             Stage::Cluster { has_tier } => {
-                let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None);
+                let lived = cluster::seeds::run(seed, CLUSTER_NODES, 1, has_tier, None, None);
+                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            }
+            Stage::Operator(procedure) => {
+                // Four nodes are the fewest from which one can be removed.
+                let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
+                let lived = cluster::seeds::run(seed, nodes, 1, false, Some(procedure), None);
                 (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
             }
             Stage::Classes => {

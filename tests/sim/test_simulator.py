@@ -30,6 +30,8 @@ def simulate(arguments):
         "--nodes 3 --tier --seeds 1..4 --minutes 1",
         "--multi-shard --tier --seeds 1..2 --minutes 1",
         "--nodes 5 --seeds 1..2 --minutes 1 --twice",
+        "--nodes 4 --operator membership --seeds 1..3 --minutes 1",
+        "--nodes 3 --operator backups --seeds 1..3 --minutes 1",
         "--classes --seeds 1..3 --minutes 1 --twice",
     ],
 )
@@ -53,6 +55,10 @@ class TestExhaustively:
             f"--multi-shard --tier --seeds 2..201 --minutes 1 {ALL_CORES} --within 20",
             f"--tier --seeds 1..201 --minutes 2 {ALL_CORES} --within 30",
             f"--nodes 3 --tier --seeds 1..201 --minutes 1 {ALL_CORES} --within 30",
+            f"--nodes 4 --operator membership --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
+            f"--nodes 5 --operator membership --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
+            f"--nodes 3 --operator backups --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
+            f"--nodes 3 --tier --operator backups --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
             f"--classes --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
         ],
     )

@@ -25,6 +25,7 @@ impl Cluster {
         }
         self.end_flood()?;
         self.finish_growing()?;
+        self.finish_operating()?;
         self.finish_resizing()?;
         // Whoever waits for the tier hears of it by then.
         self.go_on(if self.nodes[0].config.has_tier { 3 * HEALS_US } else { HEALS_US })?;

@@ -79,6 +79,7 @@ impl Cluster {
 
     fn begin_with_all_votes(&mut self, node: usize) {
         self.nodes[node].config.voters.learners.clear();
+        self.nodes[node].record_configuration(1);
         self.soon(0, node, What::Stop);
     }
 

@@ -16,7 +16,7 @@ use crate::payload::{self, Attempt};
 use crate::rng::Rng;
 
 /// The appends that one disk has.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Holds {
     geometry: Geometry,
     end: LogEnd,

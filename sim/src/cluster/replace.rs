@@ -22,10 +22,15 @@ impl Node {
         disks.into_iter().flatten().any(|(id, holds)| id == replica && holds.first_of(attempt) == Some(first))
     }
 
+    /// Returns the id that the node gets with a new data directory.
+    pub(super) const fn successor_id(&self) -> ReplicaId {
+        ReplicaId(self.config.voters.me.0 + 100)
+    }
+
     /// It begins with nothing, and as somebody else.
     pub(super) fn begin_anew(&mut self) {
         let old = self.config.voters.me;
-        let new = ReplicaId(old.0 + 100);
+        let new = self.successor_id();
         self.config.voters.me = new;
         self.config.directory_id = u128::from(new.0);
         self.disk = Disk::new(self.config.segment_bytes);
@@ -84,11 +89,13 @@ impl Cluster {
         shards.iter().for_each(|shard| self.nodes[*shard].begin_anew());
         self.flawed = self.flawed.filter(|flawed| *flawed != node);
         let new = self.nodes[node].config.voters.me;
+        let number = self.next_configuration_number();
         for at in members {
             let voters = &mut self.nodes[at].config.voters;
             voters.all.iter_mut().filter(|id| **id == old).for_each(|id| *id = new);
             voters.is_newcomer = shards.contains(&at);
-            if !voters.is_newcomer && at == self.process_of(at) {
+            self.nodes[at].record_configuration(number);
+            if !shards.contains(&at) && at == self.process_of(at) {
                 let after_us = self.rng.between(1_000, 3_000_000);
                 self.soon(after_us, at, What::Stop);
             }

@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// Whether all run with what is recorded, and an entry of the term is committed by that in all groups.
-    fn is_over(&mut self) -> bool {
+    pub(super) fn is_over(&mut self) -> bool {
         self.nodes.iter_mut().for_each(Node::note_settled);
         let members = self.members();
         let is_settled = |at: &usize| {
@@ -59,7 +59,6 @@ impl Cluster {
             // What is damaged elsewhere this one may have alone.
             self.nodes[at].is_member = false;
             self.record(None);
-            // The others listen to it no more when they have begun again.
             let after_us = self.rng.between(1_000, 3_000_000);
             self.soon(after_us, at, What::Stop);
         }
@@ -70,9 +69,11 @@ impl Cluster {
         let members = self.members();
         let ids: Vec<_> = members.iter().map(|at| self.nodes[*at].config.voters.me).collect();
         let learners: Vec<_> = learner.into_iter().map(|at| self.nodes[at].config.voters.me).collect();
+        let number = self.next_configuration_number();
         for at in members {
             let voters = &mut self.nodes[at].config.voters;
             (voters.all, voters.learners) = (ids.clone(), learners.clone());
+            self.nodes[at].record_configuration(number);
             let after_us = self.rng.between(1_000, 3_000_000);
             self.soon(after_us, at, What::Stop);
         }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use model::GroupId;
 
+use super::operator::Procedure;
 use super::{Cluster, Counts};
 use crate::bucket::TierCounts;
 use crate::run::catch;
@@ -25,9 +26,18 @@ pub(crate) struct Lived {
 }
 
 /// Lives through one seed. Call [`crate::run::catch_panics`] before.
-pub(crate) fn run(seed: u64, nodes_count: u16, minutes: u64, has_tier: bool, trace: Option<File>) -> Lived {
+pub(crate) fn run(
+    seed: u64,
+    nodes_count: u16,
+    minutes: u64,
+    has_tier: bool,
+    procedure: Option<Procedure>,
+    trace: Option<File>,
+) -> Lived {
     let mut cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, has_tier) };
+    procedure.into_iter().for_each(|procedure| cluster.begin_operating(procedure));
     match seed % GROWS {
+        _ if procedure.is_some() => {}
         0 if nodes_count > 1 => cluster.begin_alone(),
         1 if nodes_count > 2 => cluster.begin_smaller(),
         _ if seed.is_multiple_of(FLOODS) => cluster.begin_flood(),
@@ -60,6 +70,7 @@ pub(crate) struct Seeds {
     /// Each, to compare.
     pub(crate) twice: bool,
     pub(crate) has_tier: bool,
+    pub(crate) procedure: Option<Procedure>,
 }
 
 impl Seeds {
@@ -90,17 +101,18 @@ impl Seeds {
 
 /// Runs them as clusters; see [`Seeds::each`].
 pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
-    let &Seeds { nodes, minutes, jobs, twice, has_tier, .. } = all;
+    let &Seeds { nodes, minutes, jobs, twice, has_tier, procedure, .. } = all;
     let (started, total) = (Instant::now(), Mutex::new((0, Counts::default())));
     let code = all.each(trace, begin, |seed, trace| {
-        let lived = run(seed, nodes, minutes, has_tier, trace);
-        let is_other = || twice && run(seed, nodes, minutes, has_tier, None).digests != lived.digests;
+        let lived = run(seed, nodes, minutes, has_tier, procedure, trace);
+        let is_other = || twice && run(seed, nodes, minutes, has_tier, procedure, None).digests != lived.digests;
         let broken = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned()));
         if let Some(what) = &broken {
             println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
             println!(
-                "\nto see it again:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}\n",
-                if has_tier { " --tier" } else { "" }
+                "\nto see it again:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}{}\n",
+                if has_tier { " --tier" } else { "" },
+                procedure.map(|procedure| format!(" --operator {procedure:?}").to_lowercase()).unwrap_or_default()
             );
         }
         let mut total = total.lock().expect("nothing panics under it");
@@ -124,6 +136,8 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
             terms,
             copies,
             replaced,
+            steps_interrupted,
+            backups_restored,
             damaged,
             chunks,
             tier_reads,
@@ -141,6 +155,9 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     );
     if has_tier {
         println!("{chunks} chunks stored in the tier, {tier_reads} reads from it, {merged} merges, {deleted} deleted");
+    }
+    if procedure.is_some() {
+        println!("{steps_interrupted} membership commands interrupted, {backups_restored} backups restored");
     }
     println!("{leases} leases given; {resumed} times a session went on with another node");
     println!(
@@ -172,6 +189,8 @@ impl Counts {
         self.terms += other.terms;
         self.copies += other.copies;
         self.replaced += other.replaced;
+        self.steps_interrupted += other.steps_interrupted;
+        self.backups_restored += other.backups_restored;
         self.damaged += other.damaged;
     }
 }
