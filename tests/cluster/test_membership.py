@@ -78,7 +78,7 @@ def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
     acknowledged.append_to_all(a)
     with unwritable(b, "cluster.toml"):
         fail(cluster, "cannot record", "remove", "--data", a.data, d.peer)
-    assert "run its command again" in cluster.command("status", b.peer).stdout
+    status_while_interrupted = cluster.command("status", b.peer).stdout
     a.kill()
     with unwritable(c, "cluster.toml"):
         fail(cluster, "cannot record", "remove", "--data", b.data, a.peer)
@@ -87,10 +87,12 @@ def test_two_interrupted_removals_do_not_fork_the_cluster(cluster):
     # A and C would be a majority of (A, B, C), and B and D a majority of (B, C, D).
     a.spawn()
     b.spawn()
-    wait_until(lambda: all("conflicting cluster configurations" in log(node) for node in (a, b)), "the rejections")
-    for name in list(STREAMS)[:3]:
-        assert not acknowledged.try_append(a, name, timeout=2)
-        acknowledged.try_append(b, name, timeout=2)
+    wait_until(lambda: all(cluster.command("status", node.peer).stdout for node in (a, b)), "both have restarted")
+    for name in STREAMS:
+        assert not acknowledged.try_append(a, name, timeout=1), "A counts a node that has not recorded its change"
+        acknowledged.try_append(b, name, timeout=1)
+    assert all("conflicting cluster configurations" in log(node) for node in (a, b))
+    assert "run its command again" in status_while_interrupted
     fail(cluster, "only a node of the cluster", "remove", "--data", a.data, d.peer)
 
     succeed(cluster, "remove", "--data", b.data, a.peer)

@@ -62,8 +62,7 @@ def test_a_rolling_upgrade_under_load_keeps_every_acknowledged_record(tmp_path, 
 
 
 @pytest.mark.parametrize("origin_version", ["previous", "current"])
-def test_a_snapshot_is_transferred_between_versions(tmp_path, driver, previous, origin_version):
-    """A node with data gains two learners of the other version, which can only catch up from a snapshot."""
+def test_learners_catch_up_from_a_node_of_the_other_version(tmp_path, driver, previous, origin_version):
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}"])
     origin, *learners = cluster.nodes
     for node in [origin] if origin_version == "previous" else learners:
