@@ -142,6 +142,21 @@ impl PeerListen {
     pub(crate) fn get(&self) -> Option<SocketAddr> {
         self.0.as_deref().copied()
     }
+
+    /// Returns false while [`PeerListen::get`] has a placeholder for a host name.
+    #[must_use]
+    pub(crate) fn is_resolved(&self) -> bool {
+        self.0.as_ref().is_none_or(|address| address.name.is_none())
+    }
+
+    /// Resolves the host name, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// See [`ListenAddress::resolve`].
+    pub(crate) fn resolve(&mut self, wait: bool) -> Result<(), String> {
+        self.0.iter_mut().try_for_each(|address| address.resolve("peer-listen", wait))
+    }
 }
 
 impl FromStr for PeerListen {

@@ -113,6 +113,10 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         Ok(startup) => startup,
         Err(why) => return refuse(EXIT_SYSTEM, &why),
     };
+    let settings = &match with_peer_address(settings, &startup) {
+        Ok(resolved) => resolved,
+        Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
+    };
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
     let trouble = Arc::new(Trouble::default());
     let tier = match Tier::open(settings, &trouble) {
@@ -233,6 +237,18 @@ fn start_startup_listener(
     let acceptor = Tls::self_signed_for_startup(settings)?.or_else(|| tls.map(Tls::acceptor));
     StartupListener::start(listeners, acceptor, settings)
         .map_err(|error| format!("cannot serve health checks during startup: {error}"))
+}
+
+/// Waits until the host name in `peer-listen` resolves, then repeats the checks, some of which depend on the address.
+fn with_peer_address(settings: &Settings, startup: &StartupListener) -> Result<Settings, String> {
+    let mut settings = settings.clone();
+    if !settings.peer_listen.is_resolved() {
+        startup.set_stage("resolving the host name in --peer-listen");
+        settings.peer_listen.resolve(true)?;
+        settings.check()?;
+    }
+    startup.set_stage("checking the tier");
+    Ok(settings)
 }
 
 /// What the settings name, read and found to be good.

@@ -427,7 +427,10 @@ impl ServeArgs {
         let Extra { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.listen.resolve("listen", will_serve)?;
-        settings.peer_listen.0.iter_mut().try_for_each(|address| address.resolve("peer-listen", will_serve))?;
+        if !will_serve {
+            // A server waits for this name later, when it already responds to health checks.
+            settings.peer_listen.resolve(false)?;
+        }
         for shown in &mut shown {
             shown.in_force = in_force(&settings, shown.name);
         }

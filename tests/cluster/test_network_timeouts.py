@@ -67,6 +67,7 @@ def test_node_waits_for_its_own_name(tmp_path, driver, records):
     server.spawn()
     try:
         wait_until(lambda: "node.test cannot be resolved" in server.log_end(), "the warning")
+        assert raw_http.request(server.target, "GET", "/livez").status == 200
         dns.publish({"node.test": "127.0.0.1"})
         wait_until(lambda: "waits on 127.0.0.1" in server.log_end(), "the node to listen")
     finally:

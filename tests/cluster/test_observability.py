@@ -3,11 +3,13 @@
 import contextlib
 import http.client
 import json
+import os
 import re
 import ssl
 
 import pytest
 
+import raw_grpc
 import raw_http
 from fake_s3 import Bucket
 from millrace_cluster import Cluster
@@ -28,6 +30,11 @@ def get(node, path, is_tls=False):
         response = raw_http.request_on(connection, "GET", path)
         return response.status, response.body.decode()
     return None, ""
+
+
+def is_serving_grpc(node):
+    response = raw_grpc.call(node.target, "/grpc.health.v1.Health/Check", raw_grpc.framed(b""))
+    return response.body == raw_grpc.framed(b"\x08\x01")
 
 
 def log(node):
@@ -77,6 +84,7 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
         to_second.refuses = to_third.refuses = lambda source: source is isolated
         wait_until(lambda: get(isolated, "/readyz")[0] == 503, "the isolated node is not ready")
         cluster.wait([second, third])
+        wait_until(lambda: is_serving_grpc(second) and not is_serving_grpc(isolated), "gRPC health agrees")
         assert get(isolated, "/livez")[0] == 200 and get(second, "/caughtupz")[0] == 503
         assert isolated.metric("millrace_ready ") == 0 and isolated.metric("millrace_peer_connected{") == 0
         status = cluster.command("status", second.peer)
@@ -135,7 +143,8 @@ def test_bucket_outage_shows_in_status_and_does_not_affect_readiness(tmp_path, d
             assert standard.append("x").status >= 500
 
             def is_reported():
-                return "storage class standard is unavailable" in cluster.command("status", cluster.nodes[0].peer).stdout
+                status = cluster.command("status", cluster.nodes[0].peer)
+                return "storage class standard is unavailable" in status.stdout
 
             wait_until(is_reported, "status reports the storage class", interval=0.3)
             assert all(map(cluster.ready, cluster.nodes)) and native.append("x").status == 200
@@ -172,3 +181,18 @@ def test_alert_rules_use_only_metrics_that_exist(tmp_path, driver):
     used = re.findall(r"\b(millrace_[a-z_]+?)(?:_bucket)?{", (ROOT / "deploy" / "alerts.yml").read_text())
     assert "millrace_certificate_reload_failed" in used
     assert set(used) <= set(re.findall(r"^# TYPE (\w+) ", pages, re.M))
+
+
+@pytest.mark.full
+def test_health_checks_work_while_nodes_of_the_previous_version_lead(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    upgraded, *previous = cluster.nodes
+    for node in cluster.nodes:
+        node.binary = os.environ["MILLRACE_PREVIOUS_BIN"]
+    with cluster:
+        assert upgraded.terminate() == 0
+        upgraded.binary = None
+        upgraded.spawn()
+        wait_until(lambda: get(upgraded, "/caughtupz")[0] == 200, "the upgraded node catches up", interval=0.2)
+        previous[0].kill()
+        assert get(upgraded, "/caughtupz")[0] == 503

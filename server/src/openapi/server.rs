@@ -33,8 +33,8 @@ pub(super) fn health() -> Operation {
 }
 
 pub(super) fn live() -> Operation {
-    let about = "Liveness check. Succeeds from the start of the process, including recovery, the wait for a cluster, and \
-        shutdown.";
+    let about = "Liveness check. Succeeds from the start of the process, including recovery, the wait for a cluster, \
+        and shutdown.";
     Operation::outside(HEALTH, "livez", "Whether it lives", about).answers_with(200, plain("It lives: `OK`."))
 }
 
@@ -47,8 +47,8 @@ pub(super) fn ready() -> Operation {
 }
 
 pub(super) fn caught_up() -> Operation {
-    let about = "Check for rolling restarts. Succeeds if this node is ready and votes in every group, and every node has \
-        applied all committed entries. It fails on all nodes while one is down, so load balancers must not use it.";
+    let about = "Check for rolling restarts. Succeeds if this node is ready and votes in every group, and every node \
+        has applied all committed entries. It fails on all nodes while one is down, so load balancers must not use it.";
     Operation::outside(HEALTH, "caughtupz", "Check that the next node may be stopped", about)
         .answers_with(200, plain("All replicas are caught up: `OK`."))
         .answers_with(503, plain("Do not stop another node yet. The body gives the reason."))

@@ -100,7 +100,7 @@ impl Settings {
             _ if self.join.is_empty() => return Ok(()),
             _ if !matches!(self.joined().len(), 3 | 5) => "must name three nodes or five, this one among them",
             None => "takes --peer-listen, with the address of this node",
-            Some(address) if !address.ip().is_loopback() && !has_secret => {
+            Some(address) if self.peer_listen.is_resolved() && !address.ip().is_loopback() && !has_secret => {
                 "takes --join-secret-file, with the same secret on all nodes: else anybody could be one of them"
             }
             Some(_) => return Ok(()),
