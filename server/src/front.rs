@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use engine::driver::{FrontPort, HostedShard, Leaders};
+use engine::driver::{FrontPort, HostedShard};
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
@@ -35,7 +35,7 @@ use crate::meters::keeper::{Asker, Totals};
 use crate::meters::nodes::NodesAsker;
 use crate::meters::storage;
 use crate::metrics::FrontMetrics;
-use crate::peers::Links;
+use crate::peers::{Links, Peers};
 use crate::phase::{Ending, Phase};
 use crate::process::EXIT_FRONT;
 use crate::resource::Back;
@@ -149,7 +149,7 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     vital("pump", async move { store.pump().await });
     if let (Some(seat), Some(links)) = (cluster, links) {
         if is_first {
-            start_monitoring(&front, Arc::clone(&seat.peers.leaders));
+            start_monitoring(&front, seat.peers.clone());
         }
         vital("gRPC health status", report_grpc_health(Rc::clone(&front), Rc::clone(&services)));
         begin_cluster(&front, seat, links, health, is_first)?;
@@ -262,9 +262,10 @@ fn begin_cluster(
 }
 
 /// Starts the readiness probes and the event log of a cluster node.
-fn start_monitoring(front: &Rc<Front>, leaders: Arc<Leaders>) {
+fn start_monitoring(front: &Rc<Front>, peers: Peers) {
+    let leaders = Arc::clone(&peers.leaders);
     let (health, store, router) = (front.health.clone(), front.back.store.clone(), front.back.router.clone());
-    vital("readiness probes", async move { health.readiness.probe_groups(&store, &router).await });
+    vital("readiness probes", async move { health.readiness.probe_groups(&store, &router, &peers).await });
     let health = front.health.clone();
     vital("event log", async move { events::log_events(&leaders, &health).await });
 }

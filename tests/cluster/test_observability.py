@@ -16,7 +16,8 @@ from millrace_cluster import Cluster
 from millrace_process import ROOT, Millrace, free_port, wait_until
 from tcp_proxy import PeerProxy
 
-ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+SMALL_LOG = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+ARGUMENTS = [*SMALL_LOG, "--fronts", "1"]
 
 
 def get(node, path, is_tls=False):
@@ -76,7 +77,7 @@ def test_api_request_during_startup_gets_a_retryable_error(tmp_path, driver):
 
 
 def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, ARGUMENTS)
+    cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--fronts", "2"])
     isolated, second, third = cluster.nodes
     with PeerProxy(cluster, second) as to_second, PeerProxy(cluster, third) as to_third, cluster:
         ids = node_ids(cluster)

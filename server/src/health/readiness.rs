@@ -14,6 +14,8 @@ use model::GroupId;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::access::Access;
+use crate::peers::Peers;
+use crate::peers::membership::NodeId;
 use crate::resource::join_all;
 use crate::router::Router;
 use crate::store::{ELECTION_TIME_MAX, Store};
@@ -57,8 +59,8 @@ impl Readiness {
     }
 
     /// Probes all groups until the worker stops. One worker of each node runs this.
-    pub(crate) async fn probe_groups(&self, store: &Store, router: &Router) {
-        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(store, router, group)));
+    pub(crate) async fn probe_groups(&self, store: &Store, router: &Router, peers: &Peers) {
+        let probes = self.groups().into_iter().map(|group| Box::pin(self.probe_group(store, router, peers, group)));
         join_all(probes.collect()).await;
     }
 
@@ -67,13 +69,13 @@ impl Readiness {
         self.lock().keys().copied().collect()
     }
 
-    async fn probe_group(&self, store: &Store, router: &Router, group: GroupId) {
+    async fn probe_group(&self, store: &Store, router: &Router, peers: &Peers, group: GroupId) {
         // Skipping missed ticks keeps all groups on one schedule, so that their probes are sent together.
         let mut ticks = interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            while !timeout(ELECTION_TIME_MAX, is_available(store, router, group)).await.unwrap_or(false) {
+            while !timeout(ELECTION_TIME_MAX, is_available(store, router, peers, group)).await.unwrap_or(false) {
                 sleep(RETRY_INTERVAL).await;
             }
             self.record_success(group);
@@ -110,7 +112,11 @@ pub(super) async fn has_applied(store: &Store, router: &Router, group: GroupId, 
     matches!(pending.await, Reply::Done)
 }
 
-async fn is_available(store: &Store, router: &Router, group: GroupId) -> bool {
+async fn is_available(store: &Store, router: &Router, peers: &Peers, group: GroupId) -> bool {
+    // The probe uses the connections of this worker, but clients reach every worker.
+    if peers.leaders.of(group).is_some_and(|leader| peers.connectivity.unreachable().contains(&NodeId(leader.0))) {
+        return false;
+    }
     let Some(index) = commit_index(store, router, group, false).await else { return false };
     // Every request looks up its basin and access token in the local replica of the metadata group.
     group != GroupId::METADATA || has_applied(store, router, group, index).await
