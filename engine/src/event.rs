@@ -15,9 +15,10 @@ pub use self::request::{
     ReplyTo, Request, SessionId, StorageOf, StreamSpec, Target,
 };
 pub use self::seam::{CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, ReadFailure};
+pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::peer::PeerMessage;
 pub use crate::log::space::PrepareFailure;
 pub use crate::log::tables::{MergeJob, TableDone, TableJob};
 pub use crate::log::tier::{
-    CatalogPart, Cut, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob, WriteThrough,
+    BucketAccess, CatalogPart, Cut, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob, WriteThrough,
 };

@@ -13,6 +13,7 @@ pub mod codec;
 pub mod entry;
 pub mod extent;
 pub mod frame;
+pub mod health;
 pub mod peer;
 pub mod place;
 pub mod segment;

@@ -27,12 +27,12 @@ mod follow;
 pub mod fuzzing;
 mod group;
 mod handover;
+mod health;
 mod inspect;
 mod kept;
 mod lease;
 mod log_retention;
 mod outcome_cache;
-mod own_disk;
 mod probe;
 mod read;
 mod recover;
@@ -103,7 +103,9 @@ use model::{Routes, ShardId};
 pub use replication::Voters;
 use table::TableId;
 
-use crate::event::{Effect, Effects, Event, LeaseRequest, LogReadId, Now, Op, Reply, ReplyTo, Request, SessionId};
+use crate::event::{
+    Conditions, Effect, Effects, Event, LeaseRequest, LogReadId, Now, Op, Reply, ReplyTo, Request, SessionId,
+};
 use crate::format::FORMAT;
 use crate::format::segment::SegmentHeader;
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
@@ -370,6 +372,8 @@ pub struct ShardStats {
     pub is_class_unavailable: bool,
     /// How its groups are led, and how far their other replicas are.
     pub groups: GroupsShown,
+    /// The health conditions that decide leadership. Always empty on a node without peers.
+    pub health: Conditions,
     /// Times that a group was led by another node than before, or by none.
     pub leaders_changed_total: u64,
     /// Checkpoints made.
@@ -665,6 +669,7 @@ impl Shard {
             streams_count: self.state.streams_count() as u64,
             readers_count: self.waiters.len() as u64,
             groups: self.groups_shown(),
+            health: self.peers.health.conditions(),
             cache_bytes: self.cache.bytes() as u64,
             index_bytes: (self.index_bytes + self.cleaner.memory_bytes()) as u64,
             index_full: u64::from(self.is_index_full()),

@@ -89,6 +89,20 @@ macro_rules! mutations {
                 )
             }
 
+            /// Returns whether only a lasting fault under load reveals it.
+            #[must_use]
+            pub const fn needs_lasting_fault(self) -> bool {
+                matches!(
+                    self,
+                    Self::BucketHealthIgnored
+                        | Self::LinkHealthIgnored
+                        | Self::RivalLeadersStay
+                        | Self::OneWayLinkTrusted
+                        | Self::BalancingIgnoresHealth
+                        | Self::SharedOutageMovesLeaders
+                )
+            }
+
             /// What is wrong with it, in a sentence.
             #[must_use]
             pub const fn bug(self) -> &'static str {
@@ -235,6 +249,12 @@ mutations! {
     FateToldEarly, "fate-told-early", "engine/src/shard/fate.rs", "An append on its way to a leader that is gone is given up before another one has decided";
     OtherTermTaken, "other-term-taken", "engine/src/shard/follow.rs", "A leader takes what was sent to the leader of another term";
     LogFollowedToItsEnd, "log-followed-to-its-end", "engine/src/shard/shortage.rs", "A replica takes frames until it cannot write anything";
+    BucketHealthIgnored, "bucket-health-ignored", "engine/src/shard/health.rs", "A node that cannot reach its bucket keeps its groups";
+    LinkHealthIgnored, "link-health-ignored", "engine/src/shard/health.rs", "Both ends of a broken link keep their groups";
+    RivalLeadersStay, "rival-leaders-stay", "engine/src/shard/health.rs", "The two best-connected of five nodes keep their groups although they cannot reach each other";
+    OneWayLinkTrusted, "one-way-link-trusted", "engine/src/shard/health/links.rs", "A link counts as healthy if messages arrive, although none leave";
+    BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/health.rs", "A group returns to its preferred node although that node is unhealthy";
+    SharedOutageMovesLeaders, "shared-outage-moves-leaders", "engine/src/shard/health.rs", "The first node to notice a shared bucket outage transfers its groups";
     ReadBeforeQuorum, "read-before-quorum", "engine/src/shard/read.rs", "A read goes on into records that no quorum has yet";
     CipherIgnored, "cipher-ignored", "engine/src/shard/append.rs", "A batch is taken however it is sealed";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/row.rs", "A checkpoint loses the ciphers of streams";

@@ -433,7 +433,7 @@ impl Page {
 type ShardRow = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
 
 /// What a shard shows: name, type, help.
-const SHARD_ROWS: [ShardRow; 56] = [
+const SHARD_ROWS: [ShardRow; 57] = [
     ("streams", "gauge", "Streams that exist.", |s| s.streams_count),
     ("readers", "gauge", "Readers that wait at the tail of a stream for records.", |s| s.readers_count),
     ("appends_total", "counter", "Batches acknowledged.", |s| s.appends_total),
@@ -488,6 +488,9 @@ const SHARD_ROWS: [ShardRow; 56] = [
         s.log_bytes_max
     }),
     ("log_full", "gauge", "1 while appends are refused because the log or its index is full, else 0.", |s| s.log_full),
+    ("bucket_unavailable", "gauge", "1 while this cluster node cannot write to the tier's bucket, else 0.", |s| {
+        u64::from(s.health.contains(engine::event::Condition::BucketUnavailable))
+    }),
     (
         "rejected_full_total",
         "counter",

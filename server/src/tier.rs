@@ -4,6 +4,7 @@ mod behind;
 mod check;
 mod claim;
 pub(crate) mod contents;
+mod health_probe;
 mod journal;
 pub(crate) mod rebuild;
 mod store;
@@ -38,6 +39,7 @@ use crate::tier::behind::{Sender, aside};
 use crate::tier::check::BucketCheck;
 pub(crate) use crate::tier::claim::Claim;
 use crate::tier::contents::{PARTS, for_each};
+use crate::tier::health_probe::LastProbe;
 use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
@@ -184,6 +186,7 @@ impl Tier {
             stores: Turns::new(STORES_MAX),
             cutting: Cutting::default(),
             writers: Writers::default(),
+            last_probe: LastProbe::default(),
         });
         drop(threads.runtime().spawn(tier.admit_tier()));
         for zone in zones {
@@ -210,6 +213,7 @@ impl Tier {
                     }
                     room.shelf.apply(group, change);
                 }
+                TierJob::Probe => drop(runtime.spawn(room.probe_health(order))),
                 TierJob::Store(cut) => drop(runtime.spawn(room.store(cut, order))),
                 TierJob::Read(id, wanted) => drop(runtime.spawn(room.read(id, wanted, order))),
                 TierJob::Look(group, chunk, after) => drop(runtime.spawn(room.look(group, chunk, after, order))),
@@ -244,6 +248,7 @@ struct Room {
     stores: Turns,
     cutting: Cutting,
     writers: Writers,
+    last_probe: LastProbe,
 }
 
 impl Room {

@@ -109,6 +109,7 @@ impl Disk {
                 tier.write_catalog(part);
                 TierDone::Written(unless(fails, Ok(())))
             }
+            TierJob::Probe => TierDone::Probed(engine::event::BucketAccess { tier: !fails, express: true }),
             TierJob::Know(..) => unreachable!("that is no work"),
         })
     }

@@ -25,8 +25,8 @@ use super::throttle::LatencyMonitor;
 use super::tier::TierOrder;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
 use crate::event::{
-    Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure, ReadFailure, Reply,
-    ReplyTo, TableJob, TierDone,
+    Conditions, Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure,
+    ReadFailure, Reply, ReplyTo, TableJob, TierDone,
 };
 use crate::format::peer::Copy as SnapshotMessage;
 use crate::log::Lsn;
@@ -143,6 +143,8 @@ pub(super) struct Carrier<M, D> {
     is_shown: bool,
     /// State after the previous burst.
     snapshot: SnapshotProgress,
+    /// The health conditions that were logged last.
+    health: Conditions,
     told: Told,
     measure: Measure,
     latency: LatencyMonitor,
@@ -243,6 +245,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             shown_us: 0,
             is_shown: false,
             snapshot: SnapshotProgress::default(),
+            health: Conditions::default(),
             told: Told::default(),
             measure: Measure::default(),
             latency: LatencyMonitor::new(seat.shared.throttle.clone()),
@@ -347,6 +350,10 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         let drained = self.drain_told && self.machine.is_idle() && self.outbox.iter().all(VecDeque::is_empty);
         let mut stats = self.machine.stats();
         stats.longest_steps = LongestSteps { work: stats.longest_steps.work, ..self.measure.longest };
+        let (conditions, previous) = (stats.health, std::mem::replace(&mut self.health, stats.health));
+        if conditions != previous {
+            tracing::info!(shard = self.seat.shard.0, ?conditions, ?previous, "health conditions changed");
+        }
         self.seat.board().show(stats, drained);
         if let Some(peers) = &self.seat.shared.peers {
             peers.leaders.show(self.seat.shard, self.machine.replication_shown());
@@ -564,7 +571,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 if let PeerMessage::Copy(SnapshotMessage::Rows { next: None, .. }) = message {
                     self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
-                if frames.is_empty() && matches!(message, PeerMessage::Consensus(_)) {
+                if frames.is_empty() && matches!(message, PeerMessage::Consensus(_) | PeerMessage::Health(_)) {
                     self.together.entry(to).or_default().push((group, message));
                 } else {
                     self.post(to, Mail::Replica(group, message, frames));

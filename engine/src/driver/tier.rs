@@ -20,7 +20,7 @@ use super::files::{For, LogDir, SegmentFiles, open_log_file};
 use super::mailbox::Inbox;
 use super::tables::ReadAhead;
 use super::throttle::Throttle;
-use crate::event::{Cut, Event, Piece, Stored, TierDone, TierJob};
+use crate::event::{BucketAccess, Cut, Event, Piece, Stored, TierDone, TierJob};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;
 
@@ -164,6 +164,7 @@ impl Drop for TierOrder {
             TierJob::Merge(_) => TierDone::Merged(Err(what())),
             TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(what())),
             TierJob::Read(id, _) => TierDone::Read(*id, Err(Failure::NotNow(what()))),
+            TierJob::Probe => TierDone::Probed(BucketAccess::NONE),
             TierJob::Know(..) | TierJob::Delete(..) => return,
         };
         self.tell(failed);

@@ -285,6 +285,19 @@ impl Mail {
         }
     }
 
+    /// Removes the health reports, for a peer whose protocol version predates them. Returns `None` if nothing is left.
+    #[must_use]
+    pub fn without_health_reports(self) -> Option<Self> {
+        match self {
+            Self::Replica(_, PeerMessage::Health(_), _) => None,
+            Self::Replica(..) | Self::Group(..) => Some(self),
+            Self::Replicas(mut messages) => {
+                messages.retain(|(_, message)| !matches!(message, PeerMessage::Health(_)));
+                (!messages.is_empty()).then(|| Self::together(messages))
+            }
+        }
+    }
+
     /// What of it is for which shard; `None` when it is for a group that no shard has.
     #[must_use]
     pub fn by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {

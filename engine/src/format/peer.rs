@@ -8,6 +8,7 @@
 //! 20 wants places    likewise: frames without records will do for what is in the tier
 //! 21 fetch ranges    count u16, (stream u64, from_seq_num u64, end_seq_num u64)*                    since protocol 7
 //! 22 ranges          first: stream u64, from_seq_num u64; count u16, unavailable: likewise*         since protocol 7
+//! 32 health report   see `format/health.rs`; since peer protocol 7
 //! cursor  1 start | 2 basins, behind name bytes (empty: all) | 3 tokens, behind id bytes (empty: all) | 4 streams, from place u64
 //!         | 5 chunks, index u64, position u64                                                       since protocol 7
 //! ```
@@ -17,6 +18,7 @@ use model::{BasinName, StreamId, TokenId};
 use replication::Message;
 
 use crate::format::codec::{Malformed, Reader, Writer};
+use crate::format::health::HealthReport;
 
 /// A message to the replica of a group on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub enum PeerMessage {
     Consensus(Message),
     /// What a replica copies that lacks more than any log still has.
     Copy(Copy),
+    /// The health of the sender.
+    Health(HealthReport),
 }
 
 /// Questions and answers of a replica that copies what its group agrees on. An answer names its question: it may come late, or twice.
@@ -153,6 +157,7 @@ impl PeerMessage {
         let mut w = Writer::new();
         match self {
             Self::Consensus(message) => return message.encode(),
+            Self::Health(report) => report.put(w.u8(HEALTH)),
             Self::Copy(Copy::WantsRows(from)) => from.put(w.u8(WANTS_ROWS)),
             Self::Copy(Copy::Rows { from, next, applied_index, pieces }) => {
                 from.put(w.u8(ROWS));
@@ -187,6 +192,10 @@ impl PeerMessage {
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let copy = match r.u8()? {
+            HEALTH => {
+                let report = HealthReport::get(&mut r)?;
+                return if r.is_empty() { Ok(Self::Health(report)) } else { Err(Malformed) };
+            }
             WANTS_ROWS => Copy::WantsRows(Cursor::get(&mut r)?),
             ROWS => {
                 let from = Cursor::get(&mut r)?;
@@ -225,6 +234,7 @@ const RECORDS: u8 = 19;
 const WANTS_PLACES: u8 = 20;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
+const HEALTH: u8 = 32;
 
 #[cfg(test)]
 mod tests {

@@ -33,6 +33,24 @@ pub enum TierJob {
     WriteThrough(WriteThrough),
     /// Delete these objects of a group, which no replica has in its list.
     Delete(GroupId, Vec<ChunkId>),
+    /// Check whether this node can write to the buckets. The job must complete within a few seconds.
+    Probe,
+}
+
+/// The buckets to which a node can write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BucketAccess {
+    /// The tier's bucket, which also holds the Standard class.
+    pub tier: bool,
+    /// A majority of the Express buckets. True if there are none.
+    pub express: bool,
+}
+
+impl BucketAccess {
+    /// All buckets are writable.
+    pub const FULL: Self = Self { tier: true, express: true };
+    /// No bucket is writable.
+    pub const NONE: Self = Self { tier: false, express: false };
 }
 
 /// How something ended that was asked of the tier.
@@ -52,6 +70,8 @@ pub enum TierDone {
     Merged(Result<Chunk, String>),
     /// [`TierJob::WriteThrough`], by the name of the chunk. What failed is not asked for again: it comes with its segment.
     WrittenThrough(GroupId, ChunkId, Result<(), String>),
+    /// [`TierJob::Probe`].
+    Probed(BucketAccess),
 }
 
 /// Frames out of the tier, each of which is as it was written. Whoever has the tier proves them: so a shard's thread need not, and what was damaged on its way

@@ -95,7 +95,7 @@ impl Shard {
             && let Some(entry) = of.log.iter().find(|entry| !entry.is_durable)
         {
             let us = now.mono_us.saturating_sub(entry.submitted_us);
-            self.peers.own_disk.wrote(us, entry.index <= of.committed);
+            self.peers.health.record_write(us, entry.index <= of.committed);
             self.peers.waits.own_disk.record(us);
         }
         self.state.groups[group].log.durable(lsn);

@@ -31,9 +31,9 @@ use crate::shard::durable::Woken;
 use crate::shard::fate::Fates;
 use crate::shard::group::{Group, LogEntry, Spans, UNPLACED};
 use crate::shard::handover::Handover;
+use crate::shard::health::Health;
 use crate::shard::kept::sift;
 use crate::shard::log_retention::LogRetention;
-use crate::shard::own_disk::OwnDisk;
 use crate::shard::read::Waiting;
 use crate::shard::replay::op_of;
 use crate::shard::shortage::Shortages;
@@ -66,7 +66,7 @@ pub(crate) struct Peers {
     pub(crate) copies: Copies,
     pub(crate) fates: Fates,
     pub(crate) handover: Handover,
-    pub(crate) own_disk: OwnDisk,
+    pub(crate) health: Health,
     pub(crate) retention: LogRetention,
     pub(crate) shortages: Shortages,
 }
@@ -109,7 +109,7 @@ impl Peers {
             copies: Copies::default(),
             fates: Fates::default(),
             handover: Handover::default(),
-            own_disk: OwnDisk::default(),
+            health: Health::default(),
             retention: LogRetention::default(),
             shortages: Shortages::default(),
         }
@@ -131,12 +131,15 @@ impl Shard {
         (message, frames): (PeerMessage, Bytes),
         effects: &mut Effects,
     ) {
-        self.peers.handover.heard(now, from);
+        self.peers.health.links.record_message(now.mono_us, from);
         let mut message = match (message, self.state.group(group)) {
             (PeerMessage::Copy(copy), Some(at)) if self.config.voters.all.contains(&from) => {
                 return self.copy_said(now, from, at, (copy, &frames), effects);
             }
-            (PeerMessage::Copy(_), _) => {
+            (PeerMessage::Health(report), Some(at)) if self.config.voters.all.contains(&from) => {
+                return self.peers.health.record_report(now.mono_us, &self.config.voters, (at, from), &report);
+            }
+            (PeerMessage::Copy(_) | PeerMessage::Health(_), _) => {
                 self.stats.peers_refused_total += 1;
                 return;
             }
@@ -150,8 +153,8 @@ impl Shard {
             (PeerMessage::Consensus(message), _) => message,
         };
         if let (MessageKind::Stand, Some(at)) = (message.kind, self.state.group(group)) {
-            self.peers.handover.gave_up(now, from, at, message.hint);
-            if self.declines(at, from, message.hint, effects) {
+            self.note_transfer_request(now, at, from, message.hint);
+            if self.declines(now, at, from, message.hint, effects) {
                 return;
             }
         }

@@ -124,7 +124,7 @@ fn said(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     let said = rig.to_peers.iter().filter(|(to, ..)| to.0 < 3);
     let mut said = said.filter_map(|(_, group, message, frames)| match message {
         PeerMessage::Consensus(message) if message.kind == kind => Some((*group, message.clone(), frames.clone())),
-        PeerMessage::Consensus(_) | PeerMessage::Copy(_) => None,
+        PeerMessage::Consensus(_) | PeerMessage::Copy(_) | PeerMessage::Health(_) => None,
     });
     said.next().expect("it was said")
 }

@@ -1,5 +1,5 @@
-//! Who leads is changed before anybody has to wait for an election: a node that stops hands over what it leads, and a group goes to the node that its
-//! clients talk to. Those that have no such node are at home, so that each node has as much to do.
+//! Leadership transfer. A node that stops transfers its groups before an election is needed. Otherwise the health model
+//! (`health.rs`) decides which groups move, given each group's preferred node: the one its clients use, or its home.
 //!
 //! A group goes while others write to it. Whoever stands for election has to have all entries, so none is made meanwhile: what would
 //! make one waits, as it does for room in the open extent, for about as long as two messages and a synced write take.
@@ -9,23 +9,20 @@ use std::collections::BTreeMap;
 use model::GroupId;
 use replication::ReplicaId;
 
-use crate::event::{Effects, LeadOrder, Now, Reply, ReplyTo};
+use crate::event::{Condition, Effect, Effects, LeadOrder, Now, PeerMessage, Reply, ReplyTo, TierJob};
 use crate::shard::append::Purpose;
 use crate::shard::checkpoint::Damage;
 use crate::shard::follow::not_leading;
 use crate::shard::group::Group;
-use crate::shard::own_disk::{AWAY_SECONDS, BRIEFLY_SECONDS};
+use crate::shard::health::{Readings, Transfer};
 use crate::shard::{Shard, Voters};
 
 /// What a shard knows of that.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
     parting: Option<Parting>,
-    /// When to look for the next group.
-    next_look_us: u64,
-    heard: BTreeMap<ReplicaId, Heard>,
-    /// The operator wants this node to lead nothing.
-    pub(crate) is_resting: bool,
+    /// A health poll or a transfer has ended, so another group may have to move.
+    is_review_due: bool,
     /// Groups that the operator wants to be led here, and until when.
     kept: BTreeMap<usize, u64>,
 }
@@ -60,13 +57,6 @@ struct Parting {
     hint: u64,
 }
 
-/// When a node has said something: last, and since when without a long pause.
-#[derive(Debug, Clone, Copy)]
-struct Heard {
-    last_us: u64,
-    since_us: u64,
-}
-
 impl Handover {
     /// Whether entries have to wait.
     pub(crate) const fn is_under_way(&self) -> bool {
@@ -78,54 +68,15 @@ impl Handover {
         self.parting.as_ref().filter(|parting| parting.group == group).map(|parting| parting.to)
     }
 
-    /// A node has said something.
-    pub(crate) fn heard(&mut self, now: Now, from: ReplicaId) {
-        let now_us = now.mono_us;
-        let heard = self.heard.entry(from).or_insert(Heard { last_us: now_us, since_us: now_us });
-        if now_us - heard.last_us > SILENCE_US_MAX {
-            // It may have begun again: what it did not want to lead before does not count.
-            heard.since_us = now_us;
-        }
-        heard.last_us = now_us;
-    }
-
-    /// A node has asked this one to lead a group. It may be about to go, or does not want to lead for some seconds: nothing goes there for a while.
-    pub(crate) fn gave_up(&mut self, now: Now, node: ReplicaId, group: usize, hint: u64) {
-        if hint == STAYS {
-            return self.keep(now, group);
-        }
-        let since_us = now.mono_us + hint.min(AWAY_SECONDS) * 1_000_000;
-        self.heard.entry(node).and_modify(|heard| heard.since_us = heard.since_us.max(since_us));
-        if let Some(parting) = self.parting.as_mut().filter(|parting| parting.to == node) {
-            parting.is_refused = true;
-        }
-    }
-
     /// The operator wants a group to be led here.
     fn keep(&mut self, now: Now, group: usize) {
         self.kept.insert(group, now.mono_us + KEPT_US);
     }
-
-    /// Whether a node has not said that it wants to lead nothing.
-    fn is_willing(&self, now_us: u64, node: ReplicaId) -> bool {
-        self.heard.get(&node).is_some_and(|heard| heard.since_us <= now_us)
-    }
-
-    /// Whether a node has said something lately.
-    pub(crate) fn is_there(&self, now_us: u64, node: ReplicaId) -> bool {
-        self.heard.get(&node).is_some_and(|heard| now_us.saturating_sub(heard.last_us) <= SILENCE_US_MAX)
-    }
-
-    /// Whether a node is there, and has been for a while.
-    fn is_steady(&self, now: Now, node: ReplicaId) -> bool {
-        let is_back_for_long = |heard: &Heard| now.mono_us.saturating_sub(heard.since_us) >= STEADY_US;
-        self.is_there(now.mono_us, node) && self.heard.get(&node).is_some_and(is_back_for_long)
-    }
 }
 
 impl Parting {
-    const fn new(now: Now, group: usize, to: ReplicaId, hint: u64) -> Self {
-        Self { group, to, until_us: now.mono_us + PARTING_US_MAX, is_asked: false, is_refused: false, hint }
+    const fn new(until_us: u64, group: usize, to: ReplicaId, hint: u64) -> Self {
+        Self { group, to, until_us, is_asked: false, is_refused: false, hint }
     }
 }
 
@@ -167,11 +118,11 @@ impl Shard {
             voting_count: groups.iter().filter(has_say).count() as u64,
             leading_count: leading().count() as u64,
             has_lost_state: groups.iter().any(|group| group.replica.has_detected_lost_state()),
-            is_resting: self.peers.handover.is_resting,
+            is_resting: self.peers.health.is_drained(),
             ..GroupsShown::default()
         };
         for id in all.iter().filter(|id| *id != me) {
-            if self.peers.handover.is_there(self.peers.woken_us, *id) {
+            if self.peers.health.links.is_responsive(self.peers.step_us, *id) {
                 let furthest = leading().filter_map(|replica| replica.lag(*id)).max();
                 shown.lag_entries_max = shown.lag_entries_max.max(furthest.unwrap_or(0));
             } else {
@@ -184,19 +135,14 @@ impl Shard {
     /// Who has all of a group that this node leads.
     fn heir(&self, at: usize) -> Option<ReplicaId> {
         let others = self.config.voters.voting().filter(|id| *id != self.config.voters.me);
-        let (handover, now_us) = (&self.peers.handover, self.peers.woken_us);
         let has_all = |id: &ReplicaId| self.state.groups[at].replica.lag(*id) == Some(0);
-        let able = others.filter(|id| handover.is_there(now_us, *id)).filter(has_all);
-        able.max_by_key(|id| handover.is_willing(now_us, *id))
+        self.peers.health.choose_successor(self.peers.woken_us, at, others.filter(has_all))
     }
 
     /// The operator says who shall lead.
     pub(crate) fn take_order(&mut self, now: Now, to: ReplyTo, order: LeadOrder, effects: &mut Effects) {
         match order {
-            LeadOrder::Rest(is_resting) => {
-                self.peers.handover.is_resting = is_resting;
-                self.peers.handover.next_look_us = now.mono_us;
-            }
+            LeadOrder::Rest(is_resting) => self.peers.health.set_drained(is_resting),
             // One group goes at a time, and a node that was asked to lead cannot be called back: the operator says it again.
             LeadOrder::Move(..) if self.peers.handover.is_under_way() => return effects.reply(to, not_leading()),
             LeadOrder::Move(group, node) => {
@@ -209,20 +155,34 @@ impl Shard {
                     let lag = self.state.groups[*at].replica.lag(node);
                     self.config.voters.voting().any(|id| id == node)
                         && lag.is_some_and(|lag| lag <= LAG_MAX)
-                        && self.peers.handover.is_there(now.mono_us, node)
+                        && self.peers.health.links.is_responsive(now.mono_us, node)
                 };
                 let Some(at) = at.filter(is_able) else { return effects.reply(to, not_leading()) };
-                self.peers.handover.parting = Some(Parting::new(now, at, node, STAYS));
+                self.peers.handover.parting = Some(Parting::new(now.mono_us + PARTING_US_MAX, at, node, STAYS));
             }
         }
         effects.reply(to, Reply::Done);
     }
 
+    /// Records that `from` has requested this node to lead a group, or has refused such a request.
+    pub(crate) fn note_transfer_request(&mut self, now: Now, at: usize, from: ReplicaId, hint: u64) {
+        if hint == STAYS {
+            return self.peers.handover.keep(now, at);
+        }
+        // The hint stands in for the health report of a version 0.2.0 node.
+        let seconds = if self.peers.health.has_report(now.mono_us, at, from) { 0 } else { hint.min(AWAY_SECONDS) };
+        self.peers.health.links.back_off(from, now.mono_us + seconds * 1_000_000);
+        if let Some(parting) = self.peers.handover.parting.as_mut().filter(|parting| parting.to == from) {
+            parting.is_refused = true;
+        }
+    }
+
     /// Another node wants this one to lead a group. Whether it does not want to, and has said so.
-    pub(crate) fn declines(&mut self, at: usize, from: ReplicaId, hint: u64, effects: &mut Effects) -> bool {
+    pub(crate) fn declines(&mut self, now: Now, at: usize, from: ReplicaId, hint: u64, effects: &mut Effects) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
-        let is_no_better = !matches!(hint, STAYS | STOPS | RESTS) && self.is_full();
-        let is_resting = self.peers.handover.is_resting;
+        let is_no_better =
+            !matches!(hint, STAYS | STOPS | RESTS) && self.peers.health.is_worse_than(now.mono_us, at, from);
+        let is_resting = self.peers.health.is_drained();
         let declines = (is_resting || is_no_better) && self.state.groups[at].lead.is_none();
         // A refusal looks like the question, and is not refused in turn.
         if declines && self.state.groups[at].replica.leader() == Some(from) {
@@ -241,20 +201,23 @@ impl Shard {
         if self.config.voters.is_sole() {
             return;
         }
+        if now.mono_us >= self.peers.health.next_poll_us() {
+            self.poll_health(now, effects);
+        }
         let Some(parting) = &mut self.peers.handover.parting else {
             return self.look_for_one_to_go(now);
         };
         let (at, to, is_refused) = (parting.group, parting.to, parting.is_refused);
-        let is_slow = self.peers.own_disk.is_slow(now);
+        let is_slow = self.peers.health.conditions().contains(Condition::DiskSlow);
         let group = &mut self.state.groups[at];
         let is_over = now.mono_us >= parting.until_us;
         if group.lead.is_none() || is_refused || is_over {
             self.peers.handover.parting = None;
-            if is_over && !is_refused {
+            if is_over && !is_refused && group.lead.is_some() {
                 // It has not answered in time: it has to show again that it is there.
-                self.peers.handover.heard.remove(&to);
+                self.peers.health.links.back_off(to, now.mono_us);
             } else {
-                self.peers.handover.next_look_us = now.mono_us;
+                self.peers.handover.is_review_due = true;
             }
             self.go_on(now, effects);
         } else if !parting.is_asked && group.replica.lag(to) == Some(0) && (is_slow || !self.stage.has_part(at)) {
@@ -264,55 +227,81 @@ impl Shard {
         }
     }
 
-    fn look_for_one_to_go(&mut self, now: Now) {
-        if now.mono_us < self.peers.handover.next_look_us || self.is_draining {
-            return;
-        }
-        self.peers.handover.next_look_us = now.mono_us + LOOK_US;
-        for group in self.state.groups.iter().filter(|group| group.lead.is_some()) {
-            let waiting = group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed);
-            if let Some(entry) = waiting {
-                self.peers.own_disk.waits(now, now.mono_us.saturating_sub(entry.submitted_us));
-            }
-        }
-        self.peers.own_disk.fills(now, self.is_full());
-        let leaves = (0..self.state.groups.len()).find_map(|at| Some((at, self.better_leader(now, at)?)));
-        if let Some((group, to)) = leaves {
-            let hint = self.away_seconds(now);
-            self.peers.handover.parting = Some(Parting::new(now, group, to, hint));
-        }
+    /// Returns when the next health poll is due. A node without peers has none.
+    pub(crate) fn next_health_poll_us(&self) -> Option<u64> {
+        (!self.config.voters.is_sole()).then(|| self.peers.health.next_poll_us())
     }
 
-    /// For how long any other node had better lead.
-    fn away_seconds(&mut self, now: Now) -> u64 {
-        if self.peers.handover.is_resting { RESTS } else { self.peers.own_disk.away_seconds(now) }
+    /// Feeds the health model, starts a bucket probe if one is due, and sends the reports.
+    fn poll_health(&mut self, now: Now, effects: &mut Effects) {
+        // A follower that catches up has long write queues, so only a leader can find a new stall.
+        let was_stalled = self.peers.health.conditions().contains(Condition::DiskStalled);
+        let watched = self.state.groups.iter().filter(|group| group.lead.is_some() || was_stalled);
+        let pending = watched.filter_map(|group| {
+            group.log.iter().next().filter(|entry| !entry.is_durable && entry.index <= group.committed)
+        });
+        let is_reachable = |leader: ReplicaId| {
+            leader == self.config.voters.me || self.peers.health.links.is_connected(now.mono_us, leader)
+        };
+        let readings = Readings {
+            groups_count: self.state.groups.len(),
+            has_tier: self.config.has_tier,
+            is_stopping: self.is_draining,
+            is_log_full: self.is_full(),
+            lacks_leader: !self.state.groups.iter().all(|group| group.replica.leader().is_some_and(is_reachable)),
+            pending_write_us: pending.map(|entry| now.mono_us.saturating_sub(entry.submitted_us)).max().unwrap_or(0),
+        };
+        let (health, voters) = (&mut self.peers.health, &self.config.voters);
+        health.poll(now.mono_us, voters, readings);
+        if readings.has_tier && !readings.is_stopping && health.start_probe(now.mono_us) {
+            effects.push(Effect::Tier(TierJob::Probe));
+        }
+        for to in voters.all.iter().copied().filter(|to| *to != voters.me) {
+            let report = health.report(now.mono_us, voters, to);
+            for group in &self.state.groups {
+                let message = PeerMessage::Health(report.clone());
+                effects.push(Effect::SendPeer { to, group: group.id, message, frames: Vec::new() });
+            }
+        }
+        self.peers.handover.is_review_due = true;
+    }
+
+    fn look_for_one_to_go(&mut self, now: Now) {
+        if !std::mem::take(&mut self.peers.handover.is_review_due) || self.is_draining {
+            return;
+        }
+        let leaves = (0..self.state.groups.len()).find_map(|at| Some((at, self.better_leader(now, at)?)));
+        let Some((group, Transfer { to, cause })) = leaves else { return };
+        let (timeout_us, hint) = match cause {
+            None => (PARTING_US_MAX, 0),
+            Some(Condition::Stopping | Condition::Drained) => (PARTING_US_MAX, RESTS),
+            Some(Condition::DiskStalled | Condition::DiskSlow) => (PARTING_US_MAX, BRIEFLY_SECONDS),
+            Some(
+                Condition::BucketUnavailable
+                | Condition::LogFull
+                | Condition::LeaderUnreachable
+                | Condition::PeerUnreachable
+                | Condition::ExpressUnavailable,
+            ) => (EVACUATION_US_MAX, AWAY_SECONDS),
+        };
+        self.peers.handover.parting = Some(Parting::new(now.mono_us + timeout_us, group, to, hint));
     }
 
     /// The node that should lead a group instead of this one, and can.
-    fn better_leader(&mut self, now: Now, at: usize) -> Option<ReplicaId> {
-        let (home, leads_badly) = (self.home(self.state.groups[at].id), self.away_seconds(now) > 0);
+    fn better_leader(&mut self, now: Now, at: usize) -> Option<Transfer> {
+        let home = self.home(self.state.groups[at].id);
         let is_kept = self.peers.handover.kept.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
         let Group { id, replica, lead, .. } = &mut self.state.groups[at];
         // Shards of storage classes go along with it, and that takes them seconds.
         let routes = &self.config.routes;
         let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
         let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home).map(|it| if has_classes { home } else { it });
-        let Voters { me, .. } = self.config.voters;
-        let handover = &self.peers.handover;
-        let is_near = |id: &ReplicaId| replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
-        let is_able = |id: &ReplicaId| is_near(id) && handover.is_steady(now, *id);
-        let others = || self.config.voters.voting().filter(|id| *id != me);
-        if self.peers.own_disk.stands_still(now) {
-            // Any node is better than this one, though it has just begun, or had a bad moment itself.
-            let there = others().filter(|id| is_near(id) && handover.is_there(now.mono_us, *id));
-            return there.min_by_key(|id| handover.heard[id].since_us);
-        }
-        if leads_badly {
-            return others().find(is_able);
-        }
-        let wanted = wanted.filter(|_| !is_kept)?;
-        let is_voter = self.config.voters.voting().any(|id| id == wanted);
-        Some(if is_voter { wanted } else { home }).filter(is_able)
+        let voters = &self.config.voters;
+        let is_voter = |node: ReplicaId| voters.voting().any(|id| id == node);
+        let preferred = wanted.filter(|_| !is_kept).map(|wanted| if is_voter(wanted) { wanted } else { home });
+        let is_near = |id: &ReplicaId| *id != voters.me && replica.lag(*id).is_some_and(|lag| lag <= LAG_MAX);
+        let candidates: Vec<_> = voters.voting().filter(is_near).collect();
+        self.peers.health.choose_transfer(now.mono_us, at, &candidates, preferred)
     }
 
     /// The node that leads a group while all is well, and its clients are nowhere else. All nodes agree on that; and each leads as many
@@ -324,12 +313,6 @@ impl Shard {
     }
 }
 
-/// A node that says nothing for longer may be gone: replicas hear of each other every 125 ms.
-const SILENCE_US_MAX: u64 = 500_000;
-/// A node that has just come back may go again.
-const STEADY_US: u64 = 3_000_000;
-/// How often it is looked for a group that is not at home.
-const LOOK_US: u64 = 250_000;
 /// A node that lacks more entries has to catch up first.
 pub(crate) const LAG_MAX: u64 = 256;
 /// Says beside [`MessageKind::Stand`](replication::MessageKind) that the operator wants it; else there are the seconds for which the sender wants to lead
@@ -342,3 +325,8 @@ const RESTS: u64 = AWAY_SECONDS + 1;
 const KEPT_US: u64 = LeadOrder::KEPT_MINUTES * 60_000_000;
 /// So long entries wait for a group to go.
 const PARTING_US_MAX: u64 = 50_000;
+/// The same limit when the leader's fault will stop appends, so that the transfer also completes under heavy load.
+const EVACUATION_US_MAX: u64 = 250_000;
+/// The hints that keep a version 0.2.0 node from returning a group: after a slow disk, and after any other fault.
+const BRIEFLY_SECONDS: u64 = 5;
+const AWAY_SECONDS: u64 = 60;

@@ -40,7 +40,7 @@ impl Shard {
     }
 
     fn is_reachable(&self, now: Now, replica: ReplicaId) -> bool {
-        replica == self.config.voters.me || self.peers.handover.is_there(now.mono_us, replica)
+        replica == self.config.voters.me || self.peers.health.links.is_responsive(now.mono_us, replica)
     }
 }
 

@@ -369,6 +369,10 @@ impl Rig {
                 catalog.extend_from_slice(&part.bytes);
                 self.step(Event::Tier(TierDone::Written(Ok(()))));
             }
+            TierJob::Probe => {
+                let access = BucketAccess { tier: !self.tier_is_away, express: true };
+                self.step(Event::Tier(TierDone::Probed(access)));
+            }
             TierJob::List(group) => {
                 let ids = self.disk.tier.names_of(group).collect();
                 self.step(Event::Tier(TierDone::Listed(Ok(ids))));

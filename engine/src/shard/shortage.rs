@@ -155,7 +155,7 @@ impl Shard {
     /// The room of a replica that is away or far behind helps nobody. But that alone is no shortage: it counts as the worst that any has told.
     fn shortage_of_quorum(&self, now: Now, group: usize) -> Shortage {
         let (voters, lagging) = (&self.config.voters, &self.peers.shortages.lagging);
-        let is_there = |id: &ReplicaId| self.peers.handover.is_there(now.mono_us, *id);
+        let is_there = |id: &ReplicaId| self.peers.health.links.is_responsive(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
         let worst = voters.voting().map(told).max().unwrap_or_default();
         // What is taken meanwhile adds up, leader after leader: not once the room for the trim is being used.

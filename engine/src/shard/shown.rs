@@ -112,7 +112,8 @@ impl Shard {
         let (handover, now_us) = (&self.peers.handover, self.peers.step_us);
         let goes_to = handover.heir_of(at);
         let mut led = GroupLed { id: *id, term: replica.term(), lag_entries: 0, lag_us: 0, disks_count: 0, goes_to };
-        let heard = voters.all.iter().filter(|node| **node == voters.me || handover.is_there(now_us, **node));
+        let links = &self.peers.health.links;
+        let heard = voters.all.iter().filter(|node| **node == voters.me || links.is_responsive(now_us, **node));
         for lag_entries in heard.filter_map(|node| replica.lag(*node)) {
             let since_us = log.submitted_us(replica.last_index() + 1 - lag_entries);
             let lag_us = since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));

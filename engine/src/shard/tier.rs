@@ -459,6 +459,7 @@ impl Shard {
     pub(crate) fn tier_done(&mut self, now: Now, done: TierDone, effects: &mut Effects) {
         match done {
             TierDone::Stored(group, result) => self.stored(now, group, result, effects),
+            TierDone::Probed(access) => return self.peers.health.record_probe(access),
             TierDone::Read(id, result) => return self.tier_read(id, result, effects),
             TierDone::Looked(result) => self.looked(now, result, effects),
             TierDone::Listed(result) => self.listed(now, result, effects),
@@ -481,6 +482,10 @@ impl Shard {
         let Some(Work::Storing(storing)) = self.tier.works.remove(&at) else {
             unreachable!("what is stored was asked for")
         };
+        // A job without chunks has not touched the bucket.
+        if result.as_ref().map_or(true, |all| all.iter().any(|stored| stored.chunk.is_some())) {
+            self.peers.health.record_upload(now.mono_us, result.is_ok());
+        }
         match result {
             // Nobody waits for it any more.
             Ok(_) if self.is_draining => {}

@@ -223,6 +223,7 @@ impl Shard {
             self.space.retry_at_us(),
             self.trimmed.next_us(),
             self.next_wake_us(),
+            self.next_health_poll_us(),
         ]) else {
             return;
         };

@@ -96,6 +96,8 @@ impl Protocols {
     pub(crate) const OURS: Self = Self { min: 3, max: 7 };
     /// The first in which both ends send empty frames as keepalives.
     pub(crate) const KEEPALIVE: u16 = 7;
+    /// The first version with [`engine::event::HealthReport`].
+    pub(crate) const HEALTH: u16 = 7;
     /// The first with [`model::claim`].
     pub(crate) const CLASSES: u16 = 6;
     /// The first with [`engine::wire::Terse`].

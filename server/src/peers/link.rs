@@ -53,7 +53,9 @@ impl Links {
                 }
                 Mail::Replica(..) | Mail::Group(..) | Mail::Replicas(_) => mail,
             };
-            line.post(Line::Mail(mail).pack());
+            let mail =
+                if line.protocol.get() >= Protocols::HEALTH { Some(mail) } else { mail.without_health_reports() };
+            mail.into_iter().for_each(|mail| line.post(Line::Mail(mail).pack()));
         }
     }
 

@@ -511,6 +511,7 @@ impl World {
                 let written = self.nodes[node].seats[at].disk.tier.write_through(&job, Weather::Mild);
                 self.give(node, shard, Event::Tier(TierDone::WrittenThrough(group, id, written)));
             }
+            Work::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {}
             Work::Prepare { segment, recycled, .. } => {
                 // What the checkpoint in the making would replay no longer may be gone, and that in force needs it.

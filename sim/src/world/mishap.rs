@@ -179,6 +179,7 @@ impl World {
                 let written = self.nodes[node].seats[at].disk.tier.write_through(&job, Weather::Rough);
                 Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
             }
+            Work::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {
                 unreachable!("that is no work")
             }

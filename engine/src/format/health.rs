@@ -1,0 +1,148 @@
+//! Health conditions of a node, and the report that carries them to its peers (ADR 0037).
+//!
+//! ```text
+//! conditions u16 | recent u16 | is_receiving u8 | probe_age_ms u32 (all ones: none) | count u8 | connected: node u64
+//! ```
+
+use std::fmt;
+
+use replication::ReplicaId;
+
+use crate::format::codec::{Malformed, Reader, Writer};
+
+/// A reason why a node is a poor leader. The discriminant is its bit on the wire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// The process is shutting down.
+    Stopping = 0,
+    /// The operator has drained the node.
+    Drained = 1,
+    /// The disk completes no writes.
+    DiskStalled = 2,
+    /// The node cannot write to the tier's bucket.
+    BucketUnavailable = 3,
+    /// The log has no space for appends.
+    LogFull = 4,
+    /// The node cannot reach the leader of at least one group. Entries of that group stay unapplied in the shared log,
+    /// which stops the indexing of segments, and with it the uploads of every group that this node leads.
+    LeaderUnreachable = 5,
+    /// The node lacks a two-way connection to at least one voter.
+    PeerUnreachable = 6,
+    /// The node cannot write to a majority of the Express buckets.
+    ExpressUnavailable = 7,
+    /// The disk is much slower than the disks of the followers.
+    DiskSlow = 8,
+}
+
+impl Condition {
+    /// All conditions, the most severe first.
+    ///
+    /// An unavailable bucket outranks a full log: a full leader can still upload and so free every replica's log,
+    /// while a leader without its bucket fills them all.
+    pub const ALL: [Self; 9] = [
+        Self::Stopping,
+        Self::Drained,
+        Self::DiskStalled,
+        Self::BucketUnavailable,
+        Self::LogFull,
+        Self::LeaderUnreachable,
+        Self::PeerUnreachable,
+        Self::ExpressUnavailable,
+        Self::DiskSlow,
+    ];
+
+    /// Returns the name used in logs and metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Stopping => "stopping",
+            Self::Drained => "drained",
+            Self::DiskStalled => "disk_stalled",
+            Self::BucketUnavailable => "bucket_unavailable",
+            Self::LogFull => "log_full",
+            Self::LeaderUnreachable => "leader_unreachable",
+            Self::PeerUnreachable => "peer_unreachable",
+            Self::ExpressUnavailable => "express_unavailable",
+            Self::DiskSlow => "disk_slow",
+        }
+    }
+}
+
+/// A set of [`Condition`]s. The empty set means healthy.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Conditions(u16);
+
+impl Conditions {
+    /// Returns whether `condition` is in the set.
+    #[must_use]
+    pub const fn contains(self, condition: Condition) -> bool {
+        self.0 & (1 << condition as u16) != 0
+    }
+
+    /// Returns whether the set is empty. A condition that only a later version knows counts as a member.
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns the set without `condition`.
+    #[must_use]
+    pub const fn without(self, condition: Condition) -> Self {
+        Self(self.0 & !(1 << condition as u16))
+    }
+
+    /// Returns the members, the most severe first.
+    pub fn iter(self) -> impl Iterator<Item = Condition> {
+        Condition::ALL.into_iter().filter(move |condition| self.contains(*condition))
+    }
+}
+
+impl FromIterator<Condition> for Conditions {
+    fn from_iter<I: IntoIterator<Item = Condition>>(conditions: I) -> Self {
+        Self(conditions.into_iter().fold(0, |bits, condition| bits | (1 << condition as u16)))
+    }
+}
+
+impl fmt::Debug for Conditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter().map(Condition::name)).finish()
+    }
+}
+
+/// The health of the shard that holds the sender's replica of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthReport {
+    /// The conditions that hold now.
+    pub conditions: Conditions,
+    /// The conditions that ended a short time ago, or that the sender has not ruled out yet.
+    pub recent: Conditions,
+    /// False if the sender receives nothing from the receiver, which reveals a one-way partition.
+    pub is_receiving: bool,
+    /// Milliseconds since the start of the last bucket probe that confirmed `conditions`.
+    pub probe_age_ms: Option<u32>,
+    /// The voters to which the sender has a two-way connection.
+    pub connected: Vec<ReplicaId>,
+}
+
+impl HealthReport {
+    pub(super) fn put(&self, w: &mut Writer) {
+        w.u16(self.conditions.0).u16(self.recent.0).u8(u8::from(self.is_receiving));
+        w.u32(self.probe_age_ms.unwrap_or(u32::MAX));
+        w.u8(u8::try_from(self.connected.len()).expect("a cluster has few voters"));
+        for node in &self.connected {
+            w.u64(node.0);
+        }
+    }
+
+    pub(super) fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let (conditions, recent) = (Conditions(r.u16()?), Conditions(r.u16()?));
+        let is_receiving = match r.u8()? {
+            0 => false,
+            1 => true,
+            _ => return Err(Malformed),
+        };
+        let probe_age_ms = Some(r.u32()?).filter(|age_ms| *age_ms != u32::MAX);
+        let connected = (0..r.u8()?).map(|_| r.u64().map(ReplicaId)).collect::<Result<_, _>>()?;
+        Ok(Self { conditions, recent, is_receiving, probe_age_ms, connected })
+    }
+}

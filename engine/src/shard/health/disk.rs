@@ -1,0 +1,75 @@
+//! Detection of a slow or stalled disk.
+//!
+//! The local disk is compared with the followers' disks, not with a fixed latency: a write is late only if a quorum
+//! committed its entry first. If all disks are equally slow, no node is reported.
+
+/// Observations of the local log device.
+#[derive(Debug, Default)]
+pub(super) struct DiskMonitor {
+    /// Entries of groups led here that became durable in the current window.
+    writes_count: u64,
+    /// The late entries among `writes_count`.
+    late_count: u64,
+    window_start_us: u64,
+    slow_until_us: u64,
+    is_stalled: bool,
+}
+
+impl DiskMonitor {
+    /// Records an entry that became durable after `latency_us`. `was_committed` means that a quorum had it first.
+    pub(super) fn record_write(&mut self, latency_us: u64, was_committed: bool) {
+        self.writes_count += 1;
+        self.late_count += u64::from(was_committed && latency_us >= LATE_US);
+    }
+
+    /// Updates the verdict. `pending_us` is the age of the oldest committed entry that is not durable here.
+    pub(super) fn poll(&mut self, now_us: u64, pending_us: u64) {
+        self.is_stalled = pending_us >= STALL_US;
+        let mut is_slow = self.is_stalled;
+        if now_us - self.window_start_us >= WINDOW_US {
+            is_slow |= self.writes_count >= WRITES_MIN && 10 * self.late_count >= 9 * self.writes_count;
+            (self.window_start_us, self.writes_count, self.late_count) = (now_us, 0, 0);
+        }
+        if is_slow {
+            self.slow_until_us = now_us + SLOW_US;
+        }
+    }
+
+    pub(super) const fn is_stalled(&self) -> bool {
+        self.is_stalled
+    }
+
+    pub(super) const fn is_slow(&self, now_us: u64) -> bool {
+        now_us < self.slow_until_us
+    }
+}
+
+/// A synced write takes a fraction of a millisecond on NVMe, and a few milliseconds on a busy machine.
+const LATE_US: u64 = 5_000;
+const STALL_US: u64 = 150_000;
+const WINDOW_US: u64 = 1_000_000;
+/// A window with fewer writes gives no verdict.
+const WRITES_MIN: u64 = 20;
+/// A disk counts as slow for this long after the last slow window or stall.
+const SLOW_US: u64 = 5_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_slow_when_nearly_all_writes_are_late_or_it_stalls() {
+        let mut disk = DiskMonitor::default();
+        (0..100).for_each(|_| disk.record_write(8_000, false));
+        disk.poll(WINDOW_US, 0);
+        assert!(!disk.is_slow(WINDOW_US), "the followers are equally slow");
+        (0..100).for_each(|n| disk.record_write(8_000, n % 5 > 0));
+        disk.poll(2 * WINDOW_US, 0);
+        assert!(!disk.is_slow(2 * WINDOW_US), "only four writes in five are late");
+        (0..100).for_each(|_| disk.record_write(8_000, true));
+        disk.poll(3 * WINDOW_US, 0);
+        assert!(disk.is_slow(3 * WINDOW_US + SLOW_US - 1) && !disk.is_slow(3 * WINDOW_US + SLOW_US));
+        disk.poll(20 * WINDOW_US, STALL_US);
+        assert!(disk.is_stalled() && disk.is_slow(20 * WINDOW_US));
+    }
+}

@@ -1,0 +1,55 @@
+//! The periodic bucket probe of the health model (ADR 0037).
+//!
+//! A probe creates a fixed object if it is absent, and reads it back. That exercises the network path and the write and
+//! read permissions, and leaves no new object or version behind.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::driver::TierOrder;
+use engine::event::{BucketAccess, TierDone};
+use tiering::zones::Zones;
+use tiering::{Failure, progress};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::Room;
+
+/// The start and the result of the node's last probe. The lock is held while a probe runs.
+pub(super) type LastProbe = Mutex<Option<(Instant, BucketAccess)>>;
+
+impl Room {
+    /// Probes the buckets. Shards that request a probe at about the same time share one.
+    pub(super) async fn probe_health(self: Arc<Self>, order: TierOrder) {
+        let requested = Instant::now();
+        let mut last = self.last_probe.lock().await;
+        let access = match *last {
+            Some((started, access)) if started + SHARED_WITHIN >= requested => access,
+            Some(_) | None => {
+                let started = Instant::now();
+                let (tier, express) = tokio::join!(self.probe_tier(), self.probe_express());
+                last.insert((started, BucketAccess { tier, express })).1
+            }
+        };
+        order.done(TierDone::Probed(access));
+    }
+
+    async fn probe_tier(&self) -> bool {
+        // The probe passes the same checks as an upload, such as the ownership of the bucket.
+        matches!(progress::timeout(STALL_LIMIT, self.storing(probe(&self.standard))).await, Some(Ok(())))
+    }
+
+    async fn probe_express(&self) -> bool {
+        self.express.buckets().is_empty()
+            || matches!(progress::timeout(STALL_LIMIT, probe(&self.express)).await, Some(Ok(())))
+    }
+}
+
+async fn probe(zones: &Zones) -> Result<(), Failure> {
+    zones.create(&[("probe/health".to_owned(), Bytes::from_static(b"millrace"))]).await
+}
+
+/// A probe fails when none of its requests has made progress for this long.
+const STALL_LIMIT: Duration = Duration::from_secs(5);
+const SHARED_WITHIN: Duration = Duration::from_millis(200);
