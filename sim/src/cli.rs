@@ -46,6 +46,9 @@ pub struct SimArgs {
     /// A procedure that an operator repeats on a cluster while faults continue. Use `membership` with 4 or 5 nodes
     #[arg(long, value_name = "PROCEDURE", requires = "nodes", conflicts_with = "multi_shard")]
     pub operator: Option<Procedure>,
+    /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
+    #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
+    pub lasting: bool,
     /// Only these faults, by comma; `none`; or `list` to see their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
@@ -97,7 +100,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     let Some(faults) = faults_of(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    if args.nodes > 1 || args.classes || args.multi_shard {
+    if args.nodes > 1 || args.classes || args.multi_shard || args.lasting {
         let seed = args.seed.unwrap_or(1);
         let seeds = Seeds {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
@@ -111,6 +114,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
         };
         let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
         let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };
+        let run_seeds = if args.lasting { crate::cluster::lasting::run_seeds } else { run_seeds };
         return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]
             crate::mutants::plant();

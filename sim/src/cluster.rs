@@ -46,6 +46,7 @@ mod finish;
 mod flood;
 mod grow;
 mod holds;
+pub(crate) mod lasting;
 mod leases;
 mod lives;
 mod membership;
@@ -171,6 +172,8 @@ struct Cluster {
     nodes: Vec<Node>,
     /// Until when nothing gets from one node to another.
     cuts: BTreeMap<(usize, usize), u64>,
+    /// The nodes that cannot use their buckets.
+    outages: BTreeMap<usize, lasting::Outage>,
     has_faults: bool,
     /// The node with damage that nobody may have met yet.
     flawed: Option<usize>,
@@ -294,6 +297,7 @@ impl Cluster {
             queue: BTreeMap::new(),
             last: 0,
             cuts: BTreeMap::new(),
+            outages: BTreeMap::new(),
             has_faults: true,
             flawed: None,
             growth: Growth::Done,
@@ -536,6 +540,9 @@ impl Cluster {
     }
 
     fn begin(&mut self, node: usize, work: Work) {
+        if self.fail_in_outage(node, &work) {
+            return;
+        }
         let is_slow = self.nodes[node].slow_until_us > self.now_us;
         let may_dawdle = self.has_faults && self.flood.is_some() && !is_slow;
         let base_us = match &work {

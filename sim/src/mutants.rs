@@ -132,6 +132,7 @@ enum Stage {
     Cluster { has_tier: bool },
     Classes,
     Operator(Procedure),
+    Lasting { nodes_count: u16 },
 }
 
 impl Stage {
@@ -144,6 +145,10 @@ impl Stage {
             Self::Operator(Procedure::Backups)
         } else if mutation.is_of_classes() {
             Self::Classes
+        } else if mutation.needs_lasting_fault() {
+            Self::Lasting {
+                nodes_count: if matches!(mutation, Mutation::RivalLeadersStay) { 5 } else { CLUSTER_NODES },
+            }
         } else if mutation.is_of_clusters() {
             Self::Cluster { has_tier }
         } else {
@@ -182,6 +187,10 @@ impl Bench {
                 // Four nodes are the fewest from which one can be removed.
                 let nodes = if procedure == Procedure::Membership { 4 } else { CLUSTER_NODES };
                 let lived = cluster::seeds::run(seed, nodes, 1, false, Some(procedure), None);
+                (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            }
+            Stage::Lasting { nodes_count } => {
+                let lived = cluster::lasting::run(seed, nodes_count, None);
                 (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
             }
             Stage::Classes => {

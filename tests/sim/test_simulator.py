@@ -33,6 +33,7 @@ def simulate(arguments):
         "--nodes 4 --operator membership --seeds 1..3 --minutes 1",
         "--nodes 3 --operator backups --seeds 1..3 --minutes 1",
         "--classes --seeds 1..3 --minutes 1 --twice",
+        "--lasting --seeds 1..4",
     ],
 )
 def test_a_few_seeds_violate_no_invariant(arguments):
@@ -59,6 +60,8 @@ class TestExhaustively:
             f"--nodes 5 --operator membership --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
             f"--nodes 3 --operator backups --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
             f"--nodes 3 --tier --operator backups --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
+            f"--lasting --seeds 4..201 {ALL_CORES} --within 30",
+            f"--lasting --nodes 5 --seeds 1..201 {ALL_CORES} --within 30",
             f"--classes --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
         ],
     )

@@ -127,7 +127,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn look_at(&mut self, stream: usize) -> Result<(), Broken> {
+    pub(super) fn look_at(&mut self, stream: usize) -> Result<(), Broken> {
         let Some(found) = self.read_all(stream, |cluster, op| cluster.insist(&op))? else { return Ok(()) };
         self.streams[stream].check_sessions(&found)?;
         let written @ Written { acked, refused, read, .. } = &self.streams[stream];

@@ -20,9 +20,9 @@ use crate::run::catch;
 pub(crate) struct Lived {
     pub(crate) simulated_us: u64,
     pub(crate) broken: Option<String>,
-    counts: Counts,
+    pub(super) counts: Counts,
     /// Of every state that replicas have agreed on.
-    digests: BTreeMap<(GroupId, u64), u32>,
+    pub(super) digests: BTreeMap<(GroupId, u64), u32>,
 }
 
 /// Lives through one seed. Call [`crate::run::catch_panics`] before.

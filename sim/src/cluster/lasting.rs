@@ -1,0 +1,354 @@
+//! Liveness during a lasting fault (`millrace sim --lasting`).
+//!
+//! The other cluster runs inject short faults and check liveness after healing. Here one fault lasts while clients
+//! write more than twice the capacity of a log, so the run survives only if nodes keep releasing segments. The rules:
+//!
+//! - while a healthy, connected majority exists, every stream keeps receiving acknowledgements;
+//! - after a detection period, no unhealthy node leads a group, and so none owns a storage-class shard;
+//! - after a settling period, leadership does not change; in an outage that all nodes share, it never changes;
+//! - after the fault, groups return to their home nodes, and all acknowledged records are readable.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::BufWriter;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use engine::event::{BucketAccess, Event, Op, TierDone, TierJob};
+use model::config::MeteredClass;
+use model::placement::Placement;
+use model::{GroupId, Routes, ShardId};
+
+use super::clients::Written;
+use super::seeds::Lived;
+use super::{Asked, Broken, Cluster, Seeds, What, small};
+use crate::bucket::SLOW_DOWN;
+use crate::disk::Work;
+use crate::payload::Part;
+use crate::run::catch;
+
+/// One node's loss of bucket access.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outage {
+    /// The buckets that still work.
+    access: BucketAccess,
+    /// The time until a request fails: short for a refusal, long for a timeout.
+    delay_us: u64,
+}
+
+/// The kinds of lasting fault. Consecutive seeds take them in turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    /// All nodes lose the bucket.
+    SharedOutage,
+    /// One node loses the bucket.
+    LostBucket,
+    /// Two nodes cannot reach each other.
+    BrokenLink,
+    /// Messages between two nodes are lost in one direction.
+    OneWayLink,
+    /// One node loses the Express buckets only.
+    LostExpress,
+    /// Of five nodes, the two with the best connectivity cannot reach each other. Of three, a broken link.
+    RivalLeaders,
+    /// Random directions fail, except within one majority.
+    PartialPartition,
+}
+
+/// A stream under load.
+#[derive(Debug)]
+struct Writer {
+    stream: usize,
+    body_bytes: usize,
+    /// The append in flight.
+    attempt: Option<u64>,
+    acked_end: u64,
+    /// The time of the last acknowledgement.
+    acked_us: u64,
+}
+
+/// One run.
+struct Scenario {
+    cluster: Cluster,
+    fault: Fault,
+    writers: Vec<Writer>,
+    /// The node through which all clients connect, which attracts their groups. `None` spreads the clients.
+    entry_node: Option<usize>,
+    /// The nodes that must not lead during the fault.
+    unhealthy: BTreeSet<usize>,
+}
+
+/// Runs one seed. Call [`crate::run::catch_panics`] first.
+pub(crate) fn run(seed: u64, nodes_count: u16, trace: Option<File>) -> Lived {
+    let cluster = Cluster { trace: trace.map(BufWriter::new), ..Cluster::new(seed, nodes_count, true) };
+    let mut scenario = Scenario::new(cluster, FAULTS[small(seed % FAULTS.len() as u64)]);
+    let broken = catch(|| scenario.run()).err().map(|what| format!("{:?}: {what}", scenario.fault));
+    let Cluster { now_us: simulated_us, counts, digests, .. } = scenario.cluster;
+    Lived { simulated_us, broken, counts, digests }
+}
+
+/// Runs many seeds, with at least three nodes; see [`Seeds::each`].
+pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+    let (nodes, runs, acks) = (all.nodes.max(3), AtomicU64::new(0), AtomicU64::new(0));
+    let code = all.each(trace, begin, |seed, trace| {
+        let lived = run(seed, nodes, trace);
+        let differs = || all.twice && run(seed, nodes, None).digests != lived.digests;
+        let broken = lived.broken.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
+        if let Some(what) = &broken {
+            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
+            println!("\nto reproduce:\n  millrace sim --lasting --nodes {nodes} --seed {seed}\n");
+        }
+        runs.fetch_add(1, Ordering::Relaxed);
+        acks.fetch_add(lived.counts.acks, Ordering::Relaxed);
+        broken.is_none()
+    });
+    println!("{} lasting faults on {nodes} nodes, {} appends acknowledged", runs.into_inner(), acks.into_inner());
+    code
+}
+
+impl Cluster {
+    /// Fails a tier job if the node's bucket is unavailable. Returns false if the job is unaffected.
+    pub(super) fn fail_in_outage(&mut self, node: usize, work: &Work) -> bool {
+        let (Work::Tier(job), Some(&Outage { access, delay_us })) = (work, self.outages.get(&node)) else {
+            return false;
+        };
+        let error = || SLOW_DOWN.to_owned();
+        let done = match job {
+            TierJob::Probe => TierDone::Probed(access),
+            TierJob::WriteThrough(job) => {
+                if if job.class == MeteredClass::Express { access.express } else { access.tier } {
+                    return false;
+                }
+                TierDone::WrittenThrough(job.group, job.id, Err(error()))
+            }
+            _ if access.tier => return false,
+            TierJob::Store(cut) => TierDone::Stored(cut.group, Err(error())),
+            TierJob::Read(id, _) => TierDone::Read(*id, Err(tiering::Failure::NotNow(error()))),
+            TierJob::Look(..) => TierDone::Looked(Err(error())),
+            TierJob::List(_) => TierDone::Listed(Err(error())),
+            TierJob::Catalog(_) => TierDone::Written(Err(error())),
+            TierJob::Merge(_) => TierDone::Merged(Err(error())),
+            TierJob::Know(..) | TierJob::Delete(..) => return true,
+        };
+        self.soon(delay_us, node, What::Event(Box::new(Event::Tier(done))));
+        true
+    }
+}
+
+impl Scenario {
+    fn new(mut cluster: Cluster, fault: Fault) -> Self {
+        // Each node is the home of one data group.
+        let groups_count = cluster.nodes.len().try_into().expect("a cluster has few nodes");
+        cluster.routes = Routes::of_one_node(Placement { groups_count, shards_count: 1 });
+        for node in &mut cluster.nodes {
+            node.config.routes = cluster.routes.clone();
+            node.config.segments_max = SEGMENTS_MAX;
+        }
+        cluster.has_faults = false;
+        Self { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() }
+    }
+
+    fn run(&mut self) -> Result<(), Broken> {
+        for node in 0..self.cluster.nodes.len() {
+            self.cluster.soon(1, node, What::Restart);
+        }
+        self.cluster.go_on(2_000_000)?;
+        self.cluster.make_basin()?;
+        self.add_writers();
+        let warm_up_us = self.cluster.rng.between(10_000_000, 20_000_000);
+        self.apply_load(warm_up_us, Load::Light)?;
+        let homes = self.leaders();
+        // The fault must find entries in flight, whose commit a follower then never learns of.
+        (0..self.writers.len()).for_each(|at| self.append(at, Load::Bulk));
+        self.cluster.go_on(2_000)?;
+        self.inject();
+        if self.fault == Fault::SharedOutage {
+            self.run_shared_outage()?;
+        } else {
+            self.run_partial_fault()?;
+        }
+        self.check_recovery(&homes)
+    }
+
+    /// Gives each data group a Native, a Standard and an Express stream.
+    fn add_writers(&mut self) {
+        let groups = self.cluster.routes.data_groups().to_vec();
+        let bulk_bytes = BULK_BYTES_PER_ROUND / groups.len();
+        for group in groups {
+            // The number of a stream determines its storage class.
+            for (remainder, body_bytes) in [(0, bulk_bytes), (1, SMALL_BYTES), (3, SMALL_BYTES)] {
+                let mut numbers = (remainder..10_000).step_by(4);
+                let stream = numbers.find(|at| self.cluster.target(*at).group == group).expect("names hash evenly");
+                let count = self.cluster.streams.len().max(stream + 1);
+                self.cluster.streams.resize_with(count, Written::default);
+                let acked_us = self.cluster.now_us;
+                self.writers.push(Writer { stream, body_bytes, attempt: None, acked_end: 0, acked_us });
+            }
+        }
+    }
+
+    fn inject(&mut self) {
+        let Cluster { rng, nodes, cuts, outages, .. } = &mut self.cluster;
+        let count = nodes.len();
+        let victim = rng.at(count);
+        let other = (victim + 1 + rng.at(count - 1)) % count;
+        let mut outage = |access| Outage { access, delay_us: rng.pick(&[2_000, 300_000, 5_000_000]) };
+        match self.fault {
+            Fault::SharedOutage => outages.extend((0..count).map(|node| (node, outage(BucketAccess::NONE)))),
+            Fault::LostBucket | Fault::LostExpress => {
+                let access = BucketAccess { tier: self.fault == Fault::LostExpress, express: false };
+                outages.insert(victim, outage(access));
+                self.unhealthy.insert(victim);
+                self.entry_node = rng.one_in(2).then_some(victim);
+            }
+            Fault::BrokenLink | Fault::OneWayLink => {
+                cuts.insert((victim, other), u64::MAX);
+                if self.fault == Fault::BrokenLink {
+                    cuts.insert((other, victim), u64::MAX);
+                }
+                self.unhealthy.extend([victim, other]);
+            }
+            Fault::RivalLeaders => {
+                for (a, b) in [(0, 1), (2, 4), (3, 4)].into_iter().filter(|(_, b)| *b < count) {
+                    cuts.extend([((a, b), u64::MAX), ((b, a), u64::MAX)]);
+                }
+            }
+            Fault::PartialPartition => {
+                let is_in_majority = |node: usize| (node + count - victim) % count <= count / 2;
+                for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
+                    if from != to && !(is_in_majority(from) && is_in_majority(to)) && rng.one_in(3) {
+                        cuts.insert((from, to), u64::MAX);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Checks liveness under bulk load first, because the placement rules only exist to preserve it.
+    fn run_partial_fault(&mut self) -> Result<(), Broken> {
+        self.apply_load(DETECTION_US, Load::Bulk)?;
+        let (evacuated, terms_before) = (self.leaders(), self.terms());
+        self.apply_load(SETTLING_US, Load::Bulk)?;
+        let settled_terms = self.terms();
+        self.apply_load(STEADY_US, Load::Bulk)?;
+        let later = self.cluster.leaders.iter().filter(|(term, _)| !terms_before.contains(*term));
+        let mut leaders = evacuated.iter().copied().chain(later.map(|((group, _), node)| (*group, *node)));
+        if let Some((group, node)) = leaders.find(|(_, node)| self.unhealthy.contains(node)) {
+            return Err(format!("unhealthy node {node} leads {group:?}"));
+        }
+        self.check_no_leader_change(&settled_terms)
+    }
+
+    /// The load is light because no log can release segments: full logs would be a reason to move.
+    fn run_shared_outage(&mut self) -> Result<(), Broken> {
+        let terms = self.terms();
+        self.apply_load(DETECTION_US + STEADY_US, Load::Light)?;
+        self.cluster.outages.clear();
+        self.apply_load(DETECTION_US, Load::Light)?;
+        self.check_no_leader_change(&terms)
+    }
+
+    fn check_no_leader_change(&self, before: &BTreeSet<(GroupId, u64)>) -> Result<(), Broken> {
+        let changes: Vec<_> = self.cluster.leaders.iter().filter(|(term, _)| !before.contains(*term)).collect();
+        if changes.is_empty() { Ok(()) } else { Err(format!("leadership changed without need: {changes:?}")) }
+    }
+
+    fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), Broken> {
+        self.cluster.cuts.clear();
+        self.cluster.outages.clear();
+        self.entry_node = None;
+        let deadline_us = self.cluster.now_us + RECOVERY_US_MAX;
+        while self.leaders() != homes {
+            if self.cluster.now_us > deadline_us {
+                let (leaders, state) = (self.leaders(), self.cluster.doing());
+                return Err(format!("leaders are {leaders:?} after the fault, not {homes:?}\n{state}"));
+            }
+            self.apply_load(1_000_000, Load::Light)?;
+        }
+        self.writers.iter().try_for_each(|writer| self.cluster.look_at(writer.stream))
+    }
+
+    /// Appends to every stream, and fails when one makes no progress for too long.
+    fn apply_load(&mut self, duration_us: u64, load: Load) -> Result<(), Broken> {
+        for _ in 0..duration_us / ROUND_US {
+            (0..self.writers.len()).for_each(|at| self.append(at, load));
+            self.cluster.go_on(ROUND_US)?;
+            let is_bucket_down = self.cluster.outages.len() == self.cluster.nodes.len();
+            for writer in &mut self.writers {
+                let (end, now_us) = (self.cluster.streams[writer.stream].acked_end, self.cluster.now_us);
+                let needs_bucket = self.cluster.is_through(writer.stream);
+                if std::mem::replace(&mut writer.acked_end, end) < end || (needs_bucket && is_bucket_down) {
+                    writer.acked_us = now_us;
+                }
+                let stall_us_max = if needs_bucket { DETECTION_US } else { NATIVE_STALL_US_MAX };
+                if now_us - writer.acked_us > stall_us_max {
+                    let (stream, seconds, state) = (writer.stream, stall_us_max / 1_000_000, self.cluster.doing());
+                    return Err(format!("s{stream} had no acknowledgement for {seconds} s\n{state}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, at: usize, load: Load) {
+        let (cluster, writer) = (&mut self.cluster, &mut self.writers[at]);
+        let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
+        let is_bulk = load == Load::Bulk && !cluster.is_through(writer.stream);
+        if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
+            return;
+        }
+        let Some(leader) = (0..cluster.nodes.len()).find(|node| cluster.leads(*node, writer.stream)) else { return };
+        let (attempt, sent) = (cluster.token(leader), cluster.sent(0, writer.stream));
+        let body = Part::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
+        cluster.pending.insert(attempt, Asked::Append(sent));
+        cluster.ask(leader, attempt, Op::Append(cluster.append_of(attempt, writer.stream, &[body])));
+        // Clients that are spread take the nodes in turn, so that no node attracts a group by chance.
+        let entry_node = self.entry_node.unwrap_or(small(writer.acked_end) % cluster.nodes.len());
+        let through = Some(cluster.nodes[entry_node].config.voters.me);
+        cluster.nodes[leader].lane.back_mut().expect("the request is queued").through = through;
+        writer.attempt = Some(attempt);
+    }
+
+    /// Returns each group that has a leader, with that node.
+    fn leaders(&self) -> Vec<(GroupId, usize)> {
+        let leader = |group| (0..self.cluster.nodes.len()).find(|node| self.cluster.leads_group(*node, group));
+        self.cluster.routes.groups_of(ShardId(0)).filter_map(|group| Some((group, leader(group)?))).collect()
+    }
+
+    /// Returns all terms that have had a leader so far.
+    fn terms(&self) -> BTreeSet<(GroupId, u64)> {
+        self.cluster.leaders.keys().copied().collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Load {
+    /// Every stream gets a small append now and then.
+    Light,
+    /// In addition, the Native streams get [`BULK_BYTES_PER_ROUND`].
+    Bulk,
+}
+
+const FAULTS: [Fault; 7] = [
+    Fault::PartialPartition,
+    Fault::LostBucket,
+    Fault::BrokenLink,
+    Fault::SharedOutage,
+    Fault::OneWayLink,
+    Fault::RivalLeaders,
+    Fault::LostExpress,
+];
+/// A log of 56 MiB, of which appends can fill 44 MiB.
+const SEGMENTS_MAX: u64 = 14;
+const ROUND_US: u64 = 80_000;
+/// 1.5 MB/s, or 97 MB during a fault.
+const BULK_BYTES_PER_ROUND: usize = 120_000;
+const SMALL_BYTES: usize = 100;
+/// A light writer appends in one of this many rounds, on average.
+const LIGHT_ROUNDS: u64 = 6;
+/// In the worst case, 10 s pass until the next probe, and three probes then time out after 5 s each.
+const DETECTION_US: u64 = 30_000_000;
+const SETTLING_US: u64 = 10_000_000;
+const STEADY_US: u64 = 25_000_000;
+const NATIVE_STALL_US_MAX: u64 = 12_000_000;
+const RECOVERY_US_MAX: u64 = 120_000_000;
