@@ -490,8 +490,14 @@ impl Wire for Mail {
                 message.put(out);
             }
             Self::Replicas(messages) => {
-                out.head.u8(3);
-                messages.put(out);
+                if let Some(report) = shared_report(messages) {
+                    out.head.u8(4);
+                    report.put(out);
+                    messages.iter().map(|(group, _)| *group).collect::<Vec<_>>().put(out);
+                } else {
+                    out.head.u8(3);
+                    messages.put(out);
+                }
             }
         }
     }
@@ -501,10 +507,26 @@ impl Wire for Mail {
             1 => Self::Replica(Wire::get(from)?, Wire::get(from)?, vec![Wire::get(from)?]),
             2 => Self::Group(Wire::get(from)?, Wire::get(from)?),
             3 => Self::Replicas(Wire::get(from)?),
+            4 => {
+                let (report, groups) = <(PeerMessage, Vec<GroupId>)>::get(from)?;
+                if !matches!(report, PeerMessage::Health(_)) || !(1..=REPORTED_GROUPS_MAX).contains(&groups.len()) {
+                    return Err(Malformed);
+                }
+                Self::Replicas(groups.into_iter().map(|group| (group, report.clone())).collect())
+            }
             _ => return Err(Malformed),
         })
     }
 }
+
+/// Returns the health report if every message is that same report. A shard sends one copy for each of its groups.
+fn shared_report(messages: &[(GroupId, PeerMessage)]) -> Option<&PeerMessage> {
+    let (_, first) = messages.first().filter(|(_, first)| matches!(first, PeerMessage::Health(_)))?;
+    (messages.len() <= REPORTED_GROUPS_MAX && messages.iter().all(|(_, message)| message == first)).then_some(first)
+}
+
+/// Bounds the memory that decoding a shared report takes. A shard has fewer groups.
+const REPORTED_GROUPS_MAX: usize = 1024;
 
 impl Wire for Part {
     fn put(&self, out: &mut Out) {

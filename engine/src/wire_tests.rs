@@ -284,3 +284,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn health_report_for_many_groups_is_encoded_once_and_withheld_from_old_peers() {
+    let report = PeerMessage::Health(crate::event::HealthReport {
+        conditions: [crate::event::Condition::LogFull].into_iter().collect(),
+        recent: crate::event::Conditions::default(),
+        is_receiving: true,
+        probe_age_ms: Some(7),
+        connected: vec![ReplicaId(2), ReplicaId(3)],
+    });
+    let mail = Mail::Replicas((0..31).map(|group| (GroupId(group), report.clone())).collect());
+    let bytes = Line::Mail(mail.clone()).pack().head;
+    assert!(bytes.len() < 200, "{} bytes", bytes.len());
+    assert!(matches!(Line::unpack(&bytes.into()), Ok(Line::Mail(decoded)) if decoded == mail));
+    assert_eq!(mail.without_health_reports(), None);
+}

@@ -121,6 +121,8 @@ pub(super) struct Carrier<M, D> {
     ended: Vec<Completion>,
     /// What other nodes are told in this burst, without frames.
     together: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
+    /// The health reports of this burst. They are batched separately, because equal reports are encoded once.
+    reports: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
     /// Writes of this burst; between two bursts, the one that goes [`Way::BehindMail`].
     writes: Vec<ExtentWrite>,
     /// Follows that were cancelled in this burst, to be confirmed behind its answers.
@@ -232,6 +234,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             effects: Effects::default(),
             ended: Vec::new(),
             together: BTreeMap::new(),
+            reports: BTreeMap::new(),
             writes: Vec::new(),
             cancelled: Vec::new(),
             timer_at_us: None,
@@ -469,7 +472,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
             self.carry(effect);
         }
         self.effects = effects;
-        while let Some((to, messages)) = self.together.pop_first() {
+        while let Some((to, messages)) = self.reports.pop_first().or_else(|| self.together.pop_first()) {
             self.post(to, Mail::together(messages));
         }
         for (front, token) in std::mem::take(&mut self.cancelled) {
@@ -571,7 +574,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 if let PeerMessage::Copy(SnapshotMessage::Rows { next: None, .. }) = message {
                     self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
-                if frames.is_empty() && matches!(message, PeerMessage::Consensus(_) | PeerMessage::Health(_)) {
+                if matches!(message, PeerMessage::Health(_)) {
+                    self.reports.entry(to).or_default().push((group, message));
+                } else if frames.is_empty() && matches!(message, PeerMessage::Consensus(_)) {
                     self.together.entry(to).or_default().push((group, message));
                 } else {
                     self.post(to, Mail::Replica(group, message, frames));

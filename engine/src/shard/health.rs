@@ -159,7 +159,7 @@ impl Health {
 
     /// Updates the conditions of this shard and compares them with those of its peers.
     pub(crate) fn poll(&mut self, now_us: u64, voters: &Voters, readings: Readings) {
-        // Multiples of the interval coincide with heartbeats, so both travel in one message.
+        // Multiples of the interval coincide with heartbeats, so an idle node wakes once for both.
         self.next_poll_us = (now_us / POLL_US + 1) * POLL_US;
         self.links.start(now_us);
         self.disk.poll(now_us, readings.pending_write_us);
