@@ -84,8 +84,11 @@ impl Cluster {
         self.kill(node);
         self.counts.replaced += 1;
         let old = self.nodes[node].config.voters.me;
-        self.queue.retain(|_, (_, _, what)| !matches!(what, What::Heard { from, .. } if *from == old));
         let shards = self.shards_of(node);
+        // A connection names both of its ends, so the new node never receives what was sent to the lost one.
+        self.queue.retain(
+            |_, (to, _, what)| !matches!(what, What::Heard { from, .. } if *from == old || shards.contains(to)),
+        );
         shards.iter().for_each(|shard| self.nodes[*shard].begin_anew());
         self.flawed = self.flawed.filter(|flawed| *flawed != node);
         let new = self.nodes[node].config.voters.me;
