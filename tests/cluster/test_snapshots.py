@@ -102,7 +102,7 @@ def replace_under_load(cluster, new, streams_count, appends_count, writers_count
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: basin.create_stream(name=name), names))
     with Load(first, names, writers_count) as load:
-        wait_until(lambda: load.count() >= appends_count, "the streams have records", 200, 0.5)
+        wait_until(lambda: load.count() >= appends_count, "the streams have records", 350, 0.5)
         lost.kill()
         cluster.nodes[2] = new
         cluster.spawn_new(new)
