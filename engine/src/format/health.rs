@@ -1,7 +1,7 @@
 //! Health conditions of a node, and the report that carries them to its peers (ADR 0037).
 //!
 //! ```text
-//! conditions u16 | recent u16 | is_receiving u8 | probe_age_ms u32 (all ones: none) | count u8 | connected: node u64
+//! conditions u16 | recent u16 | is_receiving u8 | probe_age_ms u16 (all ones: none) | count u8 | connected: node u64
 //! ```
 
 use std::fmt;
@@ -118,8 +118,8 @@ pub struct HealthReport {
     pub recent: Conditions,
     /// False if the sender receives nothing from the receiver, which reveals a one-way partition.
     pub is_receiving: bool,
-    /// Milliseconds since the start of the last bucket probe that confirmed `conditions`.
-    pub probe_age_ms: Option<u32>,
+    /// Milliseconds since the start of the last bucket probe that confirmed `conditions`, if within about a minute.
+    pub probe_age_ms: Option<u16>,
     /// The voters to which the sender has a two-way connection.
     pub connected: Vec<ReplicaId>,
 }
@@ -127,7 +127,7 @@ pub struct HealthReport {
 impl HealthReport {
     pub(super) fn put(&self, w: &mut Writer) {
         w.u16(self.conditions.0).u16(self.recent.0).u8(u8::from(self.is_receiving));
-        w.u32(self.probe_age_ms.unwrap_or(u32::MAX));
+        w.u16(self.probe_age_ms.unwrap_or(u16::MAX));
         w.u8(u8::try_from(self.connected.len()).expect("a cluster has few voters"));
         for node in &self.connected {
             w.u64(node.0);
@@ -141,7 +141,7 @@ impl HealthReport {
             1 => true,
             _ => return Err(Malformed),
         };
-        let probe_age_ms = Some(r.u32()?).filter(|age_ms| *age_ms != u32::MAX);
+        let probe_age_ms = Some(r.u16()?).filter(|age_ms| *age_ms != u16::MAX);
         let connected = (0..r.u8()?).map(|_| r.u64().map(ReplicaId)).collect::<Result<_, _>>()?;
         Ok(Self { conditions, recent, is_receiving, probe_age_ms, connected })
     }

@@ -195,7 +195,7 @@ impl Health {
             conditions: self.own.conditions,
             recent: self.own.recent,
             is_receiving: self.links.receives_from(now_us, peer),
-            probe_age_ms: self.own.probed_us.and_then(|at_us| u32::try_from((now_us - at_us).div_ceil(1000)).ok()),
+            probe_age_ms: self.own.probed_us.and_then(|at_us| u16::try_from((now_us - at_us).div_ceil(1000)).ok()),
             connected: voters.voting().filter(is_connected).collect(),
         }
     }
