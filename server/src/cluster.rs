@@ -239,4 +239,4 @@ impl Cluster {
 }
 
 /// Data groups of a cluster, for ever. So many can be spread evenly over three or five nodes, and over the shards of each.
-const GROUPS_COUNT: u32 = 30;
+pub(crate) const GROUPS_COUNT: u32 = 30;

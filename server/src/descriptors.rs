@@ -33,6 +33,13 @@ impl Descriptors {
         Self { limit: getrlimit(Resource::Nofile).current }
     }
 
+    /// Returns how many pairs of a front and a shard leave half of the hard limit to connections.
+    #[must_use]
+    pub(crate) fn threads_max() -> u64 {
+        let pair = PER_FRONT + PER_SHARD + SEGMENTS_OPEN_MAX;
+        getrlimit(Resource::Nofile).maximum.map_or(u64::MAX, |limit| limit / 2 / pair)
+    }
+
     /// Refuses a limit with which the server would soon accept nobody.
     ///
     /// # Errors

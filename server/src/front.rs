@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use engine::driver::{FrontPort, HostedShard};
+use engine::driver::{Affinity, FrontPort, HostedShard};
 use tokio::net::TcpListener;
 use tokio::runtime::LocalOptions;
 use tokio::sync::watch;
@@ -86,11 +86,16 @@ pub(crate) struct Seed {
 /// # Errors
 /// When the runtime cannot be made or the listener cannot be watched.
 pub(crate) fn run(seed: Seed, settings: &Settings) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
-    runtime.block_on(serve(seed, settings))
+    let affinity = settings.pin_threads.then(Affinity::current).flatten();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        // Threads for blocking work must not compete for this thread's CPU.
+        .on_thread_start(move || affinity.iter().for_each(Affinity::restore))
+        .build_local(LocalOptions::default())?;
+    runtime.block_on(serve(seed, settings, affinity))
 }
 
-async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
+async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> std::io::Result<()> {
     let Seed {
         listener,
         tls,
@@ -111,6 +116,9 @@ async fn serve(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     for shard in shards {
         let running = shard.begin().map_err(|error| std::io::Error::other(error.to_string()))?;
         vital("shard", host::run(running));
+    }
+    if let Some(affinity) = affinity {
+        affinity.pin(port.front().into());
     }
     let listener = TcpListener::from_std(listener)?;
     let links = cluster.as_ref().map(|seat| Links::new(seat.peers.clone())).transpose()?.map(Rc::new);

@@ -37,6 +37,7 @@ mod router;
 mod settings;
 mod signals;
 mod size;
+mod sizing;
 mod start;
 mod store;
 mod tier;
@@ -101,7 +102,7 @@ fn main() -> ExitCode {
         }
     }
     match command {
-        Command::Serve(args) => match args.load() {
+        Command::Serve(args) => match args.load().and_then(sizing::apply) {
             Ok(loaded) => node::serve(&loaded),
             Err(why) => node::refuse(node::EXIT_SETTINGS, &why),
         },

@@ -1,32 +1,11 @@
-//! How much memory the machine has for this process, and what part of it is for what when nobody says.
+//! Detection of the memory that this process may use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Memory for recent records when nobody says, in bytes.
-#[must_use]
-pub(crate) fn cache_bytes_default() -> u64 {
-    whole_mib(machine_bytes() / CACHE_PART).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
-}
-
-/// Memory for the index of the log when nobody says, in bytes.
-#[must_use]
-pub(crate) fn index_bytes_default() -> u64 {
-    whole_mib(machine_bytes() / INDEX_PART).clamp(INDEX_BYTES_MIN, INDEX_BYTES_MAX)
-}
-
-/// Streams that may exist when nobody says.
-#[must_use]
-pub(crate) fn streams_default() -> usize {
-    usize::try_from(machine_bytes() / STREAMS_PART / STREAM_BYTES).unwrap_or(usize::MAX)
-}
-
-const fn whole_mib(bytes: u64) -> u64 {
-    bytes >> 20 << 20
-}
-
 /// What the machine has, or what the control group of this process may take of it.
-fn machine_bytes() -> u64 {
+#[must_use]
+pub(crate) fn machine_bytes() -> u64 {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups);
@@ -59,17 +38,6 @@ fn group_limit(mount: &Path, groups: &str) -> Option<u64> {
     limits.into_iter().min()
 }
 
-/// A thirty-second, which is 512 MiB of 16 GiB.
-const CACHE_PART: u64 = 32;
-const CACHE_BYTES_MIN: u64 = 64 << 20;
-const CACHE_BYTES_MAX: u64 = 4 << 30;
-const INDEX_PART: u64 = 64;
-/// The entries of a segment in which every frame has one.
-const INDEX_BYTES_MIN: u64 = 64 << 20;
-const INDEX_BYTES_MAX: u64 = 1 << 30;
-const STREAMS_PART: u64 = 4;
-/// What a stream takes, with its name, while nobody uses it (docs/performance.md).
-const STREAM_BYTES: u64 = 512;
 /// Where the kernel does not tell.
 const MACHINE_BYTES_UNKNOWN: u64 = 4 << 30;
 

@@ -39,7 +39,7 @@ use crate::start::root_out::RootOut;
 use crate::tier::{self, Tier};
 use crate::tls::Tls;
 use crate::trouble::Trouble;
-use crate::{log, version};
+use crate::{log, sizing, version};
 
 /// Exit status when settings make no sense or are unsafe.
 pub(crate) const EXIT_SETTINGS: u8 = 2;
@@ -62,8 +62,6 @@ const END_TIME_MAX: Duration = Duration::from_secs(3);
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// How often a front in drain is looked at.
 const LOOK: Duration = Duration::from_millis(10);
-/// Requests of one front that may be open at one shard beside its waiting readers.
-const REQUESTS_MAX: usize = 4096;
 
 /// Serves until SIGTERM or SIGINT.
 #[must_use]
@@ -118,6 +116,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
     };
     let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
+    config.shards_default = loaded.shards_count;
     let trouble = Arc::new(Trouble::default());
     let tier = match Tier::open(settings, &trouble) {
         Ok(tier) => tier,
@@ -393,7 +392,7 @@ fn plan_faults() -> Result<(), String> {
 
 fn node_config(settings: &Settings) -> NodeConfig {
     let shards = (settings.shards > 0).then_some(settings.shards);
-    let mut config = NodeConfig::new(settings.data.clone());
+    let mut config = sizing::engine_config(settings);
     config.driver = match settings.driver {
         DriverChoice::Auto => Driver::Auto,
         DriverChoice::Inline => Driver::Inline,
@@ -401,7 +400,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
         DriverChoice::Threads => Driver::Threads,
     };
     config.shards = shards;
-    config.fronts = settings.fronts;
+    config.pin_threads = settings.pin_threads;
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
     config.tier_flush_us = settings.tier_flush_secs * 1_000_000;
@@ -411,12 +410,9 @@ fn node_config(settings: &Settings) -> NodeConfig {
         StorageClass::Standard => MeteredClass::Standard,
         StorageClass::Express => MeteredClass::Express,
     };
-    config.cache_bytes_max = settings.cache_bytes_max.as_usize();
-    config.index_bytes_max = settings.index_bytes_max.as_usize();
     config.limits.readers_max = settings.readers_max;
     config.limits.basins_max = settings.basins_max;
     config.limits.streams_max = settings.streams_max;
-    config.outstanding_max = usize::from(settings.fronts) * (settings.readers_max + REQUESTS_MAX);
     config
 }
 
@@ -548,11 +544,9 @@ fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, d
     if tier_bytes > 0 {
         say!("tier: {}, memory for it at most {} MiB", settings.tier, tier_bytes >> 20);
     }
-    // A pool of the ledger may be an eighth beyond its limit until it is relieved.
-    let fronts_bytes = settings.front_bytes_max.as_usize() as u64 / 8 * 16 * u64::from(settings.fronts);
     say!(
         "in all at most {} MiB, and up to 48 KiB for each connection",
-        (node.report().memory.total_bytes() + fronts_bytes + tier_bytes + PROGRAM_BYTES) >> 20
+        sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
     say!("{}", carried.text);
     let scheme = if doors.tls.is_some() { "https" } else { "http" };
@@ -593,9 +587,6 @@ fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, d
     }
     log::print(out);
 }
-
-/// The program itself, its threads and what the allocator keeps, in round figures.
-const PROGRAM_BYTES: u64 = 64 << 20;
 
 /// Lets sessions leave, ends those that stay, then waits until all that was accepted is durable.
 fn drain(node: &Node, phases: &Phases) -> bool {

@@ -14,6 +14,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use serde::Deserialize;
 
+pub(crate) use self::check::FRONT_BYTES_MIN;
 pub(crate) use self::file::SettingsFile;
 use self::file::read_file;
 pub(crate) use self::shown::Shown;
@@ -24,7 +25,6 @@ use crate::admission::setting::NameLimits;
 use crate::http::origin::Origins;
 use crate::listen_address::{ListenAddress, PeerListen};
 use crate::log::LogFormat;
-use crate::memory;
 use crate::peers::compression::PeerCompression;
 use crate::size::ByteSize;
 
@@ -128,12 +128,17 @@ settings! {
     /// Serve /metrics without a token on an address that is not loopback, too
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     open_metrics: bool = false, "open-metrics", "MILLRACE_OPEN_METRICS";
-    /// Front threads that speak HTTP. 0: half the cores
+    /// Worker threads that serve HTTP. 0: one for each available core (half as many with the drivers glommio and threads),
+    /// as far as memory allows
     fronts: u16 = 0, "fronts", "MILLRACE_FRONTS";
+    /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
     ["Storage"]
     /// Directory that holds everything the server stores
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
-    /// Shards, each with a log of its own; fixed when the directory is made. 0: what the directory has, or half the cores
+    /// Shards, each with a log of its own; fixed when the directory is made. 0: what the directory has, or one for each
+    /// worker thread, as far as memory, log space and the cluster's groups allow
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
     /// What runs the shards: inline (on the fronts' threads, the default), glommio (an executor per core), or plain threads
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
@@ -168,22 +173,25 @@ settings! {
     /// Name of the location that this server is, as clients see it: 1 to 64 letters, digits, colons, periods and hyphens
     location: String = "local".to_owned(), "location", "MILLRACE_LOCATION";
     ["Memory"]
-    /// Memory for recent records, over all shards. Older ones are read from disk. 0: a thirty-second of the machine's memory
+    /// Memory that the defaults of the other settings are sized for. 0: the cgroup's limit, or the machine's memory
+    memory_bytes_max: ByteSize = ByteSize(0), "memory-bytes-max", "MILLRACE_MEMORY_BYTES_MAX";
+    /// Memory for recent records, over all shards. Older ones are read from disk. 0: a thirty-second of memory-bytes-max
     cache_bytes_max: ByteSize = ByteSize(0), "cache-bytes-max", "MILLRACE_CACHE_BYTES_MAX";
-    /// Memory for the index of the newest segments, and for blocks of that of older ones, over all shards. 0: a sixty-fourth of the
-    /// machine's memory
+    /// Memory for the index of the newest segments, and for blocks of that of older ones, over all shards. 0: a sixty-fourth of
+    /// memory-bytes-max, and more for several shards
     index_bytes_max: ByteSize = ByteSize(0), "index-bytes-max", "MILLRACE_INDEX_BYTES_MAX";
     /// Memory for records that are read from the tier, where there is one
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
     /// Disk for records that are read from the tier more than once, beside the log in the data directory. 0: none
     tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max", "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
-    /// Memory per front for request bodies and for batches on their way to slow readers; beyond it requests are answered 429 and readers fetch no further ahead
-    front_bytes_max: ByteSize = ByteSize(512 << 20), "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
+    /// Memory per front for request bodies and for batches on their way to slow readers; beyond it requests are answered 429 and readers fetch no further ahead.
+    /// 0: 512MiB, or less if memory-bytes-max requires it
+    front_bytes_max: ByteSize = ByteSize(0), "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
     /// Readers that wait at the tail of streams, per shard; more are answered 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Basins that may exist; one more is answered 403. A server that has more already keeps them
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
-    /// Streams that may exist, each shard its share; one more is answered 403. 0: as many as a quarter of the machine's memory
+    /// Streams that may exist, each shard its share; one more is answered 403. 0: as many as a quarter of memory-bytes-max
     /// has room for
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     ["TLS"]
@@ -373,8 +381,10 @@ const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 /// What the command line, the environment and the file came to.
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// The final values.
+    /// The final values, once `sizing` has replaced the zeros that stand for a default.
     pub(crate) settings: Settings,
+    /// Number of shards, set by `sizing`. `settings.shards` stays 0 unless the operator has set it.
+    pub(crate) shards_count: u16,
     /// Each value with its source, for `--print-config`.
     pub(crate) shown: Vec<Shown>,
     /// The settings file.
@@ -390,6 +400,13 @@ pub(crate) struct Loaded {
 }
 
 impl Loaded {
+    /// Records the values that the server has chosen, for `--print-config`.
+    pub(crate) fn record_effective_values(&mut self) {
+        for shown in &mut self.shown {
+            shown.in_force = in_force(&self.settings, self.shards_count, shown.name);
+        }
+    }
+
     /// A refusal that begins with the setting that is refused, and where that came from.
     #[must_use]
     pub(crate) fn with_source(&self, why: String) -> String {
@@ -409,20 +426,7 @@ impl ServeArgs {
             None => File::default(),
         };
         let texts = file.texts();
-        let (mut settings, mut shown) = resolve(self.flags, file, &self.matches)?;
-        if settings.fronts == 0 {
-            let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-            settings.fronts = u16::try_from(cores.div_ceil(2)).unwrap_or(u16::MAX);
-        }
-        if settings.cache_bytes_max.0 == 0 {
-            settings.cache_bytes_max = ByteSize(memory::cache_bytes_default());
-        }
-        if settings.index_bytes_max.0 == 0 {
-            settings.index_bytes_max = ByteSize(memory::index_bytes_default());
-        }
-        if settings.streams_max == 0 {
-            settings.streams_max = memory::streams_default();
-        }
+        let (mut settings, shown) = resolve(self.flags, file, &self.matches)?;
         settings.root_token.read(&settings.root_token_file)?;
         let Extra { config, print_config, check_config, accept_data_loss } = self.extra;
         let will_serve = !print_config && !check_config;
@@ -431,13 +435,10 @@ impl ServeArgs {
             // A server waits for this name later, when it already responds to health checks.
             settings.peer_listen.resolve(false)?;
         }
-        for shown in &mut shown {
-            shown.in_force = in_force(&settings, shown.name);
-        }
         let is_log_ours = shown.iter().any(|shown| shown.name == "log" && shown.source.is_file_or_default());
         let file = config.map(|path| SettingsFile { path, texts, is_log_ours });
         let warnings = warn(&settings, file.as_ref());
-        Ok(Loaded { settings, shown, file, warnings, print_config, check_config, accept_data_loss })
+        Ok(Loaded { settings, shards_count: 0, shown, file, warnings, print_config, check_config, accept_data_loss })
     }
 }
 
@@ -489,16 +490,15 @@ impl Settings {
 const LOG_DEFAULT: &str = "info";
 
 /// What comes of a setting that leaves the value to the server.
-fn in_force(settings: &Settings, name: &str) -> Option<String> {
+fn in_force(settings: &Settings, shards_count: u16, name: &str) -> Option<String> {
     match name {
         "fronts" => Some(settings.fronts.to_string()),
         "cache-bytes-max" => Some(settings.cache_bytes_max.to_string()),
         "index-bytes-max" => Some(settings.index_bytes_max.to_string()),
         "streams-max" => Some(settings.streams_max.to_string()),
-        "shards" if settings.shards == 0 => {
-            let recorded = recorded_shards_count(&settings.data);
-            Some(recorded.unwrap_or_else(engine::driver::default_shards_count).to_string())
-        }
+        "memory-bytes-max" => Some(settings.memory_bytes_max.to_string()),
+        "front-bytes-max" => Some(settings.front_bytes_max.to_string()),
+        "shards" if settings.shards == 0 => Some(shards_count.to_string()),
         "auth" => Some(if settings.requires_tokens() { "required" } else { "off" }.to_owned()),
         "open-metrics" => Some(settings.opens_metrics().to_string()),
         _ => None,
@@ -506,7 +506,7 @@ fn in_force(settings: &Settings, name: &str) -> Option<String> {
 }
 
 /// What a data directory was made with, if it is one.
-fn recorded_shards_count(data: &Path) -> Option<u16> {
+pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
     let text = std::fs::read_to_string(data.join("millrace.toml")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
 }

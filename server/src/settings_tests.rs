@@ -7,7 +7,7 @@ use super::*;
 fn load(args: &[&str]) -> Result<Loaded, String> {
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
     let matches = command.try_get_matches_from(args).map_err(|e| e.to_string())?;
-    ServeArgs::from_arg_matches(&matches).map_err(|e| e.to_string())?.load()
+    ServeArgs::from_arg_matches(&matches).map_err(|e| e.to_string())?.load().and_then(crate::sizing::apply)
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {

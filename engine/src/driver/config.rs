@@ -64,9 +64,12 @@ pub struct NodeConfig {
     pub dir: PathBuf,
     /// Which driver.
     pub driver: Driver,
-    /// Shards of a new data directory ([`default_shards_count`] when `None`); of an existing one it must be what is
-    /// recorded there, or `None`.
+    /// Shards of a new data directory; of an existing one it must be what is recorded there, or `None`.
     pub shards: Option<u16>,
+    /// Shards of a new data directory if `shards` is `None`. It gets fewer if it has fewer groups.
+    pub shards_default: u16,
+    /// Pin each shard that has its own thread to one CPU, after the CPUs of the fronts.
+    pub pin_threads: bool,
     /// Fronts that will ask.
     pub fronts: u16,
     /// Data groups per shard of a new data directory.
@@ -111,6 +114,8 @@ impl NodeConfig {
             dir,
             driver: Driver::Auto,
             shards: None,
+            shards_default: default_shards_count(),
+            pin_threads: false,
             fronts: 1,
             groups_per_shard: 8,
             groups_count: None,
@@ -217,10 +222,17 @@ impl NodeConfig {
 
     /// What all shards together may use.
     pub(super) fn memory(&self, shards_count: u16) -> MemoryBudget {
+        self.estimate_memory(shards_count, self.classes().len(), !self.voters.is_sole())
+    }
+
+    /// Returns the memory that the shards may use, before the node's cluster and storage classes have been set up.
+    /// `class_shards_count` is the total over all storage classes.
+    #[must_use]
+    pub fn estimate_memory(&self, shards_count: u16, class_shards_count: usize, is_replicated: bool) -> MemoryBudget {
         let lane_bytes = super::mailbox::Lane::bytes(self.lane_outstanding_max());
         let all = |bytes_per_shard: usize| bytes_per_shard as u64 * u64::from(shards_count);
-        let fates_bytes = if self.voters.is_sole() { 0 } else { FATES_BYTES };
-        let classes = |bytes_per_class: usize| (bytes_per_class * self.classes().len()) as u64;
+        let fates_bytes = if is_replicated { FATES_BYTES } else { 0 };
+        let classes = |bytes_per_class: usize| (bytes_per_class * class_shards_count) as u64;
         let queues_bytes = lane_bytes * usize::from(self.fronts);
         MemoryBudget {
             cache_bytes: self.cache_bytes_max as u64 + classes(CLASS_CACHE_BYTES),
@@ -254,10 +266,9 @@ impl Recorded {
     }
 }
 
-/// Shards of a new data directory when nobody says: one for every two cores, since fronts need cores as well and a
-/// shard's group commit gets better the more streams it carries.
-#[must_use]
-pub fn default_shards_count() -> u16 {
+/// One shard for every two cores. This conservative count is for tools such as `restore`, which do not know the memory
+/// and log space that the server will have.
+fn default_shards_count() -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     u16::try_from(cores / 2).unwrap_or(SHARDS_MAX).clamp(1, SHARDS_MAX)
 }

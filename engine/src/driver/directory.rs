@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use model::ShardId;
 use model::placement::Placement;
 
-use super::config::{NodeConfig, Recorded, default_shards_count};
+use super::config::{NodeConfig, Recorded};
 use super::device::volatile_file_system;
 use super::files::{BEGUN, LogDir, SUPERBLOCK, make_dir, make_file};
 use super::owner::{LOCK, Ownership, wait_for_writers};
@@ -240,16 +240,22 @@ pub fn record_directory(config: &NodeConfig) -> Result<(Recorded, bool), StartEr
 }
 
 /// Gives a data directory another number of groups, as others of its cluster have them. Nothing was ever written to its log
-/// ([`record_directory`]).
+/// ([`record_directory`]). Unless `config` sets the number of shards, that is reduced to the number of groups.
 ///
 /// # Errors
 /// See [`StartError`].
 pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Recorded, StartError> {
     let directory = DataDirectory::open(config)?;
-    let placement = Placement { groups_count, ..directory.recorded.placement };
+    let shards_count =
+        config.shards.unwrap_or_else(|| fit_shards(directory.recorded.placement.shards_count, groups_count));
+    let placement = Placement { groups_count, shards_count };
     check_placement(placement)?;
     let recorded = Recorded { placement, ..directory.recorded };
     write_superblock(&directory.dir, &recorded)?;
+    for log in directory.log_dirs().skip(shards_count.into()) {
+        // This removes only empty directories, and one that stays does no harm.
+        let _ = fs::remove_dir(log.path());
+    }
     directory.leave().map_err(StartError::io("use", &directory.dir))?;
     Ok(recorded)
 }
@@ -273,7 +279,9 @@ fn check_is_new(dir: &Path) -> Result<(), StartError> {
 
 /// What `config` asks for, for a directory that has nothing yet.
 fn new_record(config: &NodeConfig) -> Result<Recorded, StartError> {
-    let shards_count = config.shards.unwrap_or_else(default_shards_count);
+    let shards_count = config.shards.unwrap_or_else(|| {
+        config.groups_count.map_or(config.shards_default, |groups| fit_shards(config.shards_default, groups))
+    });
     let placement = Placement { groups_count: groups_count(config, shards_count), shards_count };
     check_placement(placement)?;
     Ok(Recorded {
@@ -281,6 +289,11 @@ fn new_record(config: &NodeConfig) -> Result<Recorded, StartError> {
         placement,
         segment_bytes: config.segment_bytes,
     })
+}
+
+/// Every shard needs at least one group.
+fn fit_shards(shards_count: u16, groups_count: u32) -> u16 {
+    shards_count.min(u16::try_from(groups_count).unwrap_or(u16::MAX)).max(1)
 }
 
 fn groups_count(config: &NodeConfig, shards_count: u16) -> u32 {
@@ -476,6 +489,19 @@ mod tests {
 
     fn config(dir: &Path) -> NodeConfig {
         NodeConfig { shards: Some(2), ..NodeConfig::new(dir.join("data")) }
+    }
+
+    #[test]
+    fn the_default_shard_count_adapts_to_the_groups_and_applies_only_to_a_new_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let large = NodeConfig { shards: None, shards_default: 64, groups_count: Some(30), ..config(dir.path()) };
+        let shards_count = |config: &NodeConfig| record_directory(config).unwrap().0.placement.shards_count;
+        assert_eq!(shards_count(&large), 30);
+        assert_eq!(shards_count(&NodeConfig { shards_default: 2, ..large.clone() }), 30);
+        assert!(regroup_directory(&NodeConfig { shards: Some(30), ..large.clone() }, 8).is_err());
+        regroup_directory(&large, 8).unwrap();
+        assert_eq!(shards_count(&large), 8);
+        assert_eq!(fs::read_dir(large.dir.join("log")).unwrap().count(), 8);
     }
 
     #[test]

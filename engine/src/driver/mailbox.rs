@@ -2,15 +2,16 @@
 //!
 //! Every pair of a front and a shard has one *lane*: a queue of requests and a queue of answers. Promises:
 //!
-//! * A shard never waits for a front. A front may have at most `outstanding_max` requests open on a lane, and the queue
-//!   of answers holds them all ([`FrontPort::send`] refuses beyond that). A follow that is cancelled may or may not have
+//! * A shard never waits for a front. A front may have at most `outstanding_max` requests open on a lane
+//!   ([`FrontPort::send`] refuses beyond that), which bounds both queues. A follow that is cancelled may or may not have
 //!   been answered; the shard confirms the cancellation on the same queue, behind that answer if there was one, and only
-//!   this confirmation closes the request. Hence the queue of answers is twice as long as `outstanding_max`.
+//!   this confirmation closes the request. Hence there may be twice as many answers as `outstanding_max`.
+//! * The queues allocate memory as they fill. A node has fronts × shards lanes, and almost all of them are nearly empty.
 //! * One wake per burst: [`FrontPort::flush`] wakes the shards that were given something, if they sleep; a shard wakes
 //!   the fronts it answered once it has answered everything.
 //! * Requests of one front to one shard arrive in the order they were sent, answers in the order they were given.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,21 +38,14 @@ pub(super) enum Answer {
 }
 
 /// The queues of one front and one shard.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Lane {
-    /// Full: the request goes back to the caller of [`FrontPort::send`].
-    requests: ArrayQueue<Request>,
-    /// Never full, see the promises of this module.
-    answers: ArrayQueue<Answer>,
+    requests: SegQueue<Request>,
+    answers: SegQueue<Answer>,
 }
 
 impl Lane {
-    pub(super) fn new(outstanding_max: usize) -> Self {
-        assert!(outstanding_max > 0, "a lane that takes nothing");
-        Self { requests: ArrayQueue::new(outstanding_max), answers: ArrayQueue::new(2 * outstanding_max) }
-    }
-
-    /// Memory of a lane, in bytes.
+    /// Memory of a full lane, in bytes.
     pub(super) const fn bytes(outstanding_max: usize) -> usize {
         outstanding_max * (size_of::<Request>() + 2 * size_of::<Answer>() + 3 * size_of::<usize>())
     }
@@ -63,7 +57,7 @@ impl Lane {
 
     /// Answers the front.
     pub(super) fn put(&self, answer: Answer) {
-        assert!(self.answers.push(answer).is_ok(), "a front has no more requests open than its lane holds answers");
+        self.answers.push(answer);
     }
 }
 
@@ -165,9 +159,6 @@ struct PortLane {
     outstanding: usize,
     /// The follows among them; true once cancelled.
     follows: BTreeMap<u64, bool>,
-    /// Ops that are not answered and found the queue full; they go first at the next chance. At most one for every follow
-    /// and for every session that the front has.
-    deferred: VecDeque<Request>,
     /// Something was queued since the last flush.
     dirty: bool,
 }
@@ -189,7 +180,6 @@ impl FrontPort {
                 outstanding_max,
                 outstanding: 0,
                 follows: BTreeMap::new(),
-                deferred: VecDeque::new(),
                 dirty: false,
             })
             .collect();
@@ -236,11 +226,11 @@ impl FrontPort {
                     // Answered already, or cancelled before.
                     Some(_) | None => return Ok(()),
                 }
-                lane.send_unanswered(request);
+                lane.push(request);
                 Ok(())
             }
             Op::EndSession(_) => {
-                lane.send_unanswered(request);
+                lane.push(request);
                 Ok(())
             }
             Op::Follow(_) => {
@@ -278,7 +268,6 @@ impl FrontPort {
     /// Wakes the shards that were given something since the last flush, if they sleep. Call it once per turn.
     pub fn flush(&mut self) {
         for lane in &mut self.lanes {
-            lane.retry_deferred();
             if std::mem::take(&mut lane.dirty) {
                 lane.shard.doorbell.ring();
             }
@@ -297,7 +286,6 @@ impl FrontPort {
                     answered(token, reply);
                 }
             }
-            lane.retry_deferred();
         }
         count
     }
@@ -395,27 +383,15 @@ impl PortLane {
         if self.outstanding == self.outstanding_max {
             return Err(request.op);
         }
-        self.lane.requests.push(request).map_err(|request| request.op)?;
         self.outstanding += 1;
-        self.dirty = true;
+        self.push(request);
         Ok(())
     }
 
-    fn send_unanswered(&mut self, request: Request) {
-        self.deferred.push_back(request);
-        self.retry_deferred();
-    }
-
-    fn retry_deferred(&mut self) {
-        while let Some(request) = self.deferred.pop_front() {
-            if let Err(request) = self.lane.requests.push(request) {
-                self.deferred.push_front(request);
-                // The shard has a full queue before it and will answer; that wakes us for another try.
-                self.dirty = true;
-                return;
-            }
-            self.dirty = true;
-        }
+    /// Requests without a reply are not counted as outstanding. There is at most one for each follow and each session.
+    fn push(&mut self, request: Request) {
+        self.lane.requests.push(request);
+        self.dirty = true;
     }
 
     /// Takes an answer off the books.

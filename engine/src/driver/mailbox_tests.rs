@@ -11,8 +11,7 @@ use crate::event::{Follow, ReadLimits, SessionId, Target};
 
 /// A front port and the shards' inboxes at its other end.
 fn port(shards_count: usize, outstanding_max: usize) -> (FrontPort, Vec<Arc<Inbox>>) {
-    let inboxes: Vec<_> =
-        (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::new(Lane::new(outstanding_max))]).unwrap())).collect();
+    let inboxes: Vec<_> = (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::default()]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
     let clock = Clock::start();
     (FrontPort::new(0, (clock, Throttle::new(clock)), doorbell, &inboxes, outstanding_max, None), inboxes)
@@ -134,7 +133,7 @@ fn a_cancelled_follow_is_open_until_that_is_confirmed() {
     port.send(ShardId(0), 7, 0, follow()).unwrap();
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
-    // The queue held only the follow: its cancellation goes as soon as there is room, and once.
+    // The cancellation is sent although the lane is full, and only once.
     assert!(matches!(lane.take().unwrap().op, Op::Follow(_)));
     port.flush();
     assert!(matches!(lane.take().unwrap().op, Op::CancelFollow(7)));

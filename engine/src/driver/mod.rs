@@ -9,6 +9,7 @@
 //! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard`, `journal` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
 //! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads`, `class` < `node`.
 
+mod affinity;
 mod basins;
 mod carry;
 mod class;
@@ -46,9 +47,10 @@ mod tokens;
 mod transfer;
 pub mod wall;
 
+pub use affinity::Affinity;
 pub use basins::BasinDirectory;
 pub use clock::Clock;
-pub use config::{Driver, NodeConfig, Recorded, ShardLimits, default_shards_count};
+pub use config::{Driver, NodeConfig, Recorded, ShardLimits};
 pub use device::{DeviceProbe, DurabilityOp, probe_device};
 pub use directory::{check_has_no_log, record_directory, regroup_directory};
 pub use guard::before_exit;

@@ -11,6 +11,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use model::{GroupId, Routes, ShardId};
 use table::TableId;
 
+use super::affinity::Affinity;
 use super::basins::BasinDirectory;
 use super::carry::{Carrier, Machine};
 use super::class::{self, ClassRoom};
@@ -294,7 +295,7 @@ fn choose(asked: Driver) -> Result<(DriverKind, String), StartError> {
 fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) -> Result<Arc<Shared>, StartError> {
     let shards = 0..usize::from(directory.recorded.placement.shards_count) + config.classes().len();
     let failed = || StartError::io("make an eventfd for", &directory.dir);
-    let lanes = || (0..config.fronts).map(|_| Arc::new(Lane::new(config.lane_outstanding_max()))).collect();
+    let lanes = || (0..config.fronts).map(|_| Arc::new(Lane::default())).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
     let fronts = (0..config.fronts).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
     let routes = Routes::of_one_node(directory.recorded.placement).with_classes(config.classes());
@@ -305,6 +306,7 @@ fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) ->
         throttle: Throttle::new(clock),
         durability: device.durability(),
         write_here_bytes_max: config.write_here_bytes_max,
+        pin_threads: config.pin_threads,
         routes,
         peers,
         tier: config.tier.clone(),
@@ -477,7 +479,12 @@ fn live<M: Machine>(room: Room, driver: DriverKind, recover: Recover<M>, gate: &
         // Another shard cannot start.
         return Ok(());
     }
-    let started = || gate.to_node.send(Ok(recovered)).expect("the node waits for it");
+    let started = || {
+        if let Some(affinity) = seat.shared.pin_threads.then(Affinity::current).flatten() {
+            affinity.pin(seat.shared.fronts.len() + usize::from(seat.shard.0));
+        }
+        gate.to_node.send(Ok(recovered)).expect("the node waits for it");
+    };
     let io_failed = || StartError::io("start the helpers of", log.path());
     let inbox = seat.inbox();
     let housekeeper = Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox)).map_err(io_failed())?;

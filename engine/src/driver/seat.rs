@@ -24,6 +24,7 @@ pub(super) struct Shared {
     pub(super) throttle: Throttle,
     pub(super) durability: DurabilityOp,
     pub(super) write_here_bytes_max: usize,
+    pub(super) pin_threads: bool,
     pub(super) routes: Routes,
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,

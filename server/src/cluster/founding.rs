@@ -65,7 +65,8 @@ impl Founding {
             None if address.ip().is_loopback() => None,
             None => Some(JoinCode::new(key).map_err(failed)?),
         };
-        let shards_count = directory.placement.shards_count;
+        // A default shard count is reduced to fit the cluster's groups, so only an explicit one can be too high.
+        let shards_count = settings.shards;
         let (data, tier_url) = (data.clone(), settings.tier.clone());
         let waiting = Waiting { about, shards_count, data, tier_url, identity: Arc::clone(identity), code };
         let (address, mut listeners) = bind(address, 1).map_err(failed)?;

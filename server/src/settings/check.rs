@@ -123,7 +123,8 @@ impl Settings {
         }
         // What is there rules over the settings.
         let is_new = recorded_shards_count(&self.data).is_none();
-        let shards = if self.shards == 0 { engine::driver::default_shards_count() } else { self.shards };
+        // The default count is chosen to fit the log.
+        let shards = self.shards.max(1);
         let needed = SEGMENTS_MIN.saturating_mul(shards.into()).saturating_mul(segment_bytes.0);
         if is_new && self.log_bytes_max.0 > 0 && self.log_bytes_max.0 < needed {
             return Err(format!(
@@ -155,7 +156,7 @@ impl Settings {
 }
 
 /// Enough for some bodies and reads of the largest size at once.
-const FRONT_BYTES_MIN: ByteSize = ByteSize(32 << 20);
+pub(crate) const FRONT_BYTES_MIN: ByteSize = ByteSize(32 << 20);
 /// Fronts, and shards.
 const THREADS_MAX: u16 = 256;
 /// Of the engine.
