@@ -16,7 +16,7 @@ from millrace_process import Millrace
 
 # What the process may hold above what it held before the first attack.
 GROWTH_BYTES_MAX = 400 << 20
-ARGUMENTS = ["--cache-bytes-max", "64MiB", "--front-bytes-max", "128MiB"]
+ARGUMENTS = ["--fronts", "1", "--cache-bytes-max", "64MiB", "--front-bytes-max", "128MiB"]
 # Longest that another client may wait for an answer while garbage comes in.
 BYSTANDER_SECONDS_MAX = 10
 

@@ -61,7 +61,7 @@ class Flood(threading.Thread):
 
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_of_control_frames_costs_its_connection_and_nobody_else(serve, kind):
-    server = serve()
+    server = serve("--fronts=1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     is_over = threading.Event()
     floods = [Flood(stream, FLOODS[kind], 250, is_over) for _ in range(4)]

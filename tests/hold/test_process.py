@@ -237,7 +237,7 @@ def test_print_config_says_what_is_in_force_and_is_a_settings_file(tmp_path):
 
 def test_help_shows_defaults_under_headings_and_the_version_its_commit():
     help_text = run("serve", "--help").stdout
-    assert "[default: 127.0.0.1:8080]" in help_text and "[default: 512MiB]" in help_text
+    assert "[default: 127.0.0.1:8080]" in help_text and "[default: 128MiB]" in help_text
     for heading in ["Network:", "Storage:", "TLS:", "Access:", "Limits:", "Log:"]:
         assert f"\n{heading}\n" in help_text, help_text
     for flag in ("--version", "-V"):

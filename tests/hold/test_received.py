@@ -91,7 +91,7 @@ def held_bytes(server):
 
 @pytest.mark.parametrize("attack", [heads_that_wait_for_bodies, heads_of_http1_without_end, windows_that_nobody_reads, crumbs])
 def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
-    server = serve(f"--front-bytes-max={FRONT_BYTES}", "--stream-limits=appends-per-second=100")
+    server = serve("--fronts=1", f"--front-bytes-max={FRONT_BYTES}", "--stream-limits=appends-per-second=100")
     account = raw_http.Account(server.target)
     stream, probed = account.create_basin().create_stream(), account.create_basin().create_stream()
     before = server.resident_bytes()
