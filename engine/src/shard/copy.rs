@@ -52,7 +52,7 @@ use crate::stream::state::Stream;
 pub(crate) struct Copies {
     made: Option<Copying>,
     source: Source,
-    /// The first segment with records that were copied since the last checkpoint was begun.
+    /// The first segment with records that were copied or purged since the last checkpoint was begun.
     unsaved: Option<SegmentNo>,
     /// The same of those before, until a checkpoint with them is in force.
     saving: Option<SegmentNo>,
@@ -156,12 +156,20 @@ impl Copies {
     /// Whether a crash would forget records that were copied into this segment. It gets no table then: they would be copied again, in other
     /// pieces, and rows of a stream must not overlap.
     pub(crate) fn may_forget(&self, segment: SegmentNo) -> bool {
-        self.saving.or(self.unsaved).is_some_and(|first| first <= segment)
+        self.saving.into_iter().chain(self.unsaved).any(|first| first <= segment)
+    }
+
+    /// Withholds the table of a segment from which a stream was purged until a checkpoint records the purge.
+    ///
+    /// The purge is not in the log. After a crash the stream would come back from the previous checkpoint, and the
+    /// table would lack its rows. If the same stream is then copied again, those records would count as present.
+    fn record_purge(&mut self, segment: SegmentNo) {
+        self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
     }
 
     /// A checkpoint is begun, which has all that was copied by now.
     pub(crate) fn begin_saving(&mut self) {
-        self.saving = self.saving.or(self.unsaved.take());
+        self.saving = self.saving.into_iter().chain(self.unsaved.take()).min();
         self.held_before.extend(std::mem::take(&mut self.held));
         self.owes_checkpoint = false;
     }
@@ -590,6 +598,9 @@ impl Shard {
         let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
         let change = self.state.apply_control(at, index, op);
         for entry in &change.released {
+            if matches!(op, ControlOp::PurgeStream { .. }) {
+                self.peers.copies.record_purge(self.geometry.segment(entry.lsn));
+            }
             if self.peers.copies.held.insert(self.geometry.segment(entry.lsn)) {
                 self.space.retain(entry.lsn);
             }

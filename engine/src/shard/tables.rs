@@ -483,7 +483,9 @@ impl Shard {
     }
 
     fn list_what_may_be(&mut self, effects: &mut Effects) {
-        if matches!(self.tables.work, Work::Promising(from, _) if from < self.applied_end)
+        // A snapshot install may have purged a stream of the segment while its table was being built.
+        let is_saved = |list: &NewList| list.2.is_none_or(|segment| !self.peers.copies.may_forget(segment));
+        if matches!(&self.tables.work, Work::Promising(from, list) if *from < self.applied_end && is_saved(list))
             && self.tables.retry_at_us.is_none()
             && let Work::Promising(_, list) = std::mem::replace(&mut self.tables.work, Work::None)
         {
