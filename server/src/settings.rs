@@ -128,8 +128,8 @@ settings! {
     /// Serve /metrics without a token on an address that is not loopback, too
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     open_metrics: bool = false, "open-metrics", "MILLRACE_OPEN_METRICS";
-    /// Worker threads that serve HTTP. 0: one for each available core (half as many with the drivers glommio and threads),
-    /// as far as memory allows
+    /// Worker threads that serve HTTP. 0: one for each available core (half as many with the drivers glommio and
+    /// threads), as far as memory allows
     fronts: u16 = 0, "fronts", "MILLRACE_FRONTS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
@@ -175,24 +175,25 @@ settings! {
     ["Memory"]
     /// Memory that the defaults of the other settings are sized for. 0: the cgroup's limit, or the machine's memory
     memory_bytes_max: ByteSize = ByteSize(0), "memory-bytes-max", "MILLRACE_MEMORY_BYTES_MAX";
-    /// Memory for recent records, over all shards. Older ones are read from disk. 0: a thirty-second of memory-bytes-max
+    /// Memory for recent records, over all shards. Older ones are read from disk. 0: a thirty-second of
+    /// memory-bytes-max
     cache_bytes_max: ByteSize = ByteSize(0), "cache-bytes-max", "MILLRACE_CACHE_BYTES_MAX";
-    /// Memory for the index of the newest segments, and for blocks of that of older ones, over all shards. 0: a sixty-fourth of
-    /// memory-bytes-max, and more for several shards
+    /// Memory for the index of the newest segments, and for blocks of that of older ones, over all shards. 0: a
+    /// sixty-fourth of memory-bytes-max, and more for several shards
     index_bytes_max: ByteSize = ByteSize(0), "index-bytes-max", "MILLRACE_INDEX_BYTES_MAX";
     /// Memory for records that are read from the tier, where there is one
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
     /// Disk for records that are read from the tier more than once, beside the log in the data directory. 0: none
     tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max", "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
-    /// Memory per front for request bodies and for batches on their way to slow readers; beyond it requests are answered 429 and readers fetch no further ahead.
-    /// 0: 512MiB, or less if memory-bytes-max requires it
+    /// Memory per front for request bodies and for batches on their way to slow readers; beyond it requests are
+    /// answered 429 and readers fetch no further ahead. 0: 512MiB, or less if memory-bytes-max requires it
     front_bytes_max: ByteSize = ByteSize(0), "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
     /// Readers that wait at the tail of streams, per shard; more are answered 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Basins that may exist; one more is answered 403. A server that has more already keeps them
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
-    /// Streams that may exist, each shard its share; one more is answered 403. 0: as many as a quarter of memory-bytes-max
-    /// has room for
+    /// Streams that may exist, each shard its share; one more is answered 403. 0: as many as a quarter of
+    /// memory-bytes-max has room for
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     ["TLS"]
     /// Certificate chain in PEM; with tls-key the port speaks TLS only. Read again when the file changes, and on SIGHUP

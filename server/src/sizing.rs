@@ -111,10 +111,10 @@ impl Plan {
 
     fn new(given: &Settings, machine: &Machine, workers: u16, shards_count: u16) -> Self {
         let memory_bytes = machine.memory_bytes;
-        let floor = |bytes: u64| bytes.min(memory_bytes / 16);
-        let cache_bytes = (memory_bytes / 32).min(CACHE_BYTES_MAX).max(floor(CACHE_BYTES_WANTED));
-        let index_floor = floor(SHARD_INDEX_BYTES_WANTED * u64::from(shards_count));
-        let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_floor);
+        let affordable = |bytes: u64| bytes.min(memory_bytes / 16);
+        let cache_bytes = (memory_bytes / 32).min(CACHE_BYTES_MAX).max(affordable(CACHE_BYTES_WANTED));
+        let index_bytes_min = affordable(SHARD_INDEX_BYTES_WANTED * u64::from(shards_count));
+        let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_bytes_min);
         let streams = usize::try_from(memory_bytes / STREAMS_SHARE / STREAM_BYTES).unwrap_or(usize::MAX);
         let settings = Settings {
             fronts: workers,
@@ -199,7 +199,7 @@ const SHARDS_MAX: u64 = 64;
 const SHARD_SEGMENTS_MIN: u64 = 16;
 /// Requests of one worker that may be open at one shard, beside its waiting readers.
 const REQUESTS_MAX: usize = 4096;
-/// The program itself, its threads and what the allocator retains, in round figures.
+/// The program itself, its threads and what the allocator retains, approximately.
 const PROGRAM_BYTES: u64 = 64 * MIB;
 /// A worker can exceed `front-bytes-max` until it has evicted clients. It stays within this multiple.
 const WORKER_OVERHEAD: u64 = 2;

@@ -38,7 +38,8 @@ def fill(client, count, path=HEALTH_WATCH):
 def authorised(serve):
     """A server that wants tokens, with few session places, and its root token."""
     secret = "mr_" + "a" * 40
-    server = serve("--fronts=1", "--auth", "required", "--sessions-max", "8", environment={"MILLRACE_ROOT_TOKEN": secret})
+    arguments = ["--fronts", "1", "--auth", "required", "--sessions-max", "8"]
+    server = serve(*arguments, environment={"MILLRACE_ROOT_TOKEN": secret})
     return server, {"authorization": f"Bearer {secret}"}
 
 

@@ -3,10 +3,10 @@
 //! Every pair of a front and a shard has one *lane*: a queue of requests and a queue of answers. Promises:
 //!
 //! * A shard never waits for a front. A front may have at most `outstanding_max` requests open on a lane
-//!   ([`FrontPort::send`] refuses beyond that), which bounds both queues. A follow that is cancelled may or may not have
-//!   been answered; the shard confirms the cancellation on the same queue, behind that answer if there was one, and only
-//!   this confirmation closes the request. Hence there may be twice as many answers as `outstanding_max`.
-//! * The queues allocate memory as they fill. A node has fronts × shards lanes, and almost all of them are nearly empty.
+//!   ([`FrontPort::send`] refuses beyond that), which bounds both queues. A follow that is cancelled may or may not
+//!   have been answered; the shard confirms the cancellation on the same queue, behind that answer if there was one,
+//!   and only this confirmation closes the request. Hence there may be twice `outstanding_max` answers.
+//! * The queues allocate memory as they fill. A node has fronts × shards lanes, and most are nearly empty.
 //! * One wake per burst: [`FrontPort::flush`] wakes the shards that were given something, if they sleep; a shard wakes
 //!   the fronts it answered once it has answered everything.
 //! * Requests of one front to one shard arrive in the order they were sent, answers in the order they were given.
