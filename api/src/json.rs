@@ -31,6 +31,7 @@ pub use request::{
 pub use resource::{BasinInfo, StreamInfo, basin_info, basin_list, cipher_name, stream_info, stream_list};
 pub use resources::{BasinResource, InvalidResources, Resources, StreamResource, parse_resources};
 
+pub use time::rfc3339;
 pub use token::{IssueAccessToken, access_token_list, issued_access_token, parse_issue_access_token};
 
 use schemars::SchemaGenerator;

@@ -103,6 +103,21 @@ macro_rules! mutations {
                 )
             }
 
+            /// Returns true if the restore scenario is the one that detects it.
+            #[must_use]
+            pub const fn is_of_restore(self) -> bool {
+                matches!(
+                    self,
+                    Self::UploadGapTakenForTrim
+                        | Self::FailedUploadSkipped
+                        | Self::GroupListingTrusted
+                        | Self::ChunkListingTrusted
+                        | Self::MissingCatalogIgnored
+                        | Self::AbandonedChunksRestored
+                        | Self::UnadoptedChunksDeleted
+                )
+            }
+
             /// What is wrong with it, in a sentence.
             #[must_use]
             pub const fn bug(self) -> &'static str {
@@ -256,6 +271,13 @@ mutations! {
     BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/health.rs", "A group returns to its preferred node although that node is unhealthy";
     SharedOutageMovesLeaders, "shared-outage-moves-leaders", "engine/src/shard/health.rs", "The first node to notice a shared bucket outage transfers its groups";
     ReadBeforeQuorum, "read-before-quorum", "engine/src/shard/read.rs", "A read goes on into records that no quorum has yet";
+    UploadGapTakenForTrim, "upload-gap-taken-for-trim", "engine/src/shard/restore/adopt.rs", "Restore treats the gap of an unfinished upload as a trim (version 0.2.0)";
+    FailedUploadSkipped, "failed-upload-skipped", "engine/src/log/tier.rs", "Chunks after a failed upload are added to the chunk list";
+    GroupListingTrusted, "group-listing-trusted", "tiering/src/inventory.rs", "Restore skips groups that a listing omits (version 0.2.0)";
+    ChunkListingTrusted, "chunk-listing-trusted", "tiering/src/inventory.rs", "Restore treats chunks that a listing omits as lost (version 0.2.0)";
+    MissingCatalogIgnored, "missing-catalog-ignored", "tiering/src/inventory.rs", "Restore does not report a group without a catalog (version 0.2.0)";
+    AbandonedChunksRestored, "abandoned-chunks-restored", "tiering/src/inventory.rs", "A second restore uses chunks that the first one abandoned";
+    UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/collect.rs", "A restored server deletes chunks that it did not adopt (version 0.2.0)";
     CipherIgnored, "cipher-ignored", "engine/src/shard/append.rs", "A batch is taken however it is sealed";
     CipherNotInCheckpoint, "cipher-not-in-checkpoint", "engine/src/stream/row.rs", "A checkpoint loses the ciphers of streams";
     FencedOwnerAnswers, "fenced-owner-answers", "engine/src/class/asked.rs", "The owner of a class answers without asking its journal whether it still is one";

@@ -1,21 +1,26 @@
 //! `millrace restore`: makes a data directory out of a tier, when nothing else is left of a node or a cluster.
 
+mod report;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::value_parser;
 use engine::driver::{NodeConfig, StartError, check_has_no_log, count, restore_directory};
-use engine::shard::SKIPPED_MAX;
+use engine::format::catalog;
+use engine::shard::{SKIPPED_MAX, TieredGroup};
 use model::GroupId;
+use model::config::MeteredClass;
 use tiering::bucket::Bucket;
+use tiering::inventory::load;
 use tiering::journal::JOURNALS;
 use tiering::{ChunkId, Sink as _, create};
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
 use crate::size::ByteSize;
 use crate::tier::contents::{
-    WHOLE, class_shards_count, classes, for_each, has_been_left, load, prove, prove_journals, told,
+    BucketStore, GroupListing, WHOLE, classes, for_each, has_been_left, prove, prove_journals, told,
 };
 use crate::tier::{Claim, open_express};
 use crate::tier_tool::open;
@@ -32,12 +37,15 @@ pub(crate) struct RestoreArgs {
     /// The buckets of the class Express, as `serve --tier-express` had them
     #[arg(long, value_name = "URLS", default_value = "")]
     from_express: String,
+    /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
+    #[arg(long, conflicts_with = "from_express")]
+    without_express: bool,
     /// Shards of it. 0: half the cores
     #[arg(long, default_value_t = 0)]
     shards: u16,
-    /// Size of a log segment
-    #[arg(long, value_name = "SIZE", default_value = "128MiB")]
-    segment_bytes: ByteSize,
+    /// Size of a log segment [default: the size that the original server used]
+    #[arg(long, value_name = "SIZE")]
+    segment_bytes: Option<ByteSize>,
     /// Though somebody has written to the tier a moment ago. Whoever that is must never start again
     #[arg(long)]
     force: bool,
@@ -68,13 +76,22 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     if let Err(why) = check_has_no_log(&args.data) {
         return refuse_start(&why);
     }
+    let classes = match runtime.block_on(classes(&bucket)) {
+        Ok(classes) => classes,
+        Err(why) => return refuse(EXIT_DAMAGED, &why),
+    };
+    if classes.iter().any(|id| id.class() == MeteredClass::Express) && express.is_empty() && !args.without_express {
+        let why = "this tier has Express streams: pass their buckets with --from-express, or pass --without-express \
+                   if those buckets are lost";
+        return refuse(EXIT_SETTINGS, why);
+    }
     let loaded = runtime.block_on(async {
         if !args.force {
             has_been_left(&bucket).await?;
         }
         let owner = bucket.owner().await.map_err(told)?;
         bring_home(&bucket, &express, args.force).await?;
-        load(&bucket).await.map(|groups| (groups, owner))
+        load(&BucketStore(&bucket), catalog::summarize).await.map_err(told).map(|groups| (groups, owner))
     });
     let (groups, owner) = match loaded {
         Ok(loaded) => loaded,
@@ -84,7 +101,16 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     let chunks: Vec<_> = chunks.collect();
     let mut config = NodeConfig::new(args.data.clone());
     config.shards = (args.shards > 0).then_some(args.shards);
-    config.segment_bytes = args.segment_bytes.0;
+    let recorded_bytes = || groups.iter().find_map(|group| group.summary(catalog::summarize)?.segment_bytes);
+    match args.segment_bytes.map(|size| size.0).or_else(recorded_bytes) {
+        Some(bytes) => config.segment_bytes = bytes,
+        None => println!(
+            "the tier does not record a segment size: using {} MiB; --segment-bytes selects another",
+            config.segment_bytes >> 20
+        ),
+    }
+    let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
+    let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     config.groups_count = u32::try_from(groups.len() - 1).ok();
     let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
         Ok(streams) => streams,
@@ -96,77 +122,60 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     {
         return refuse(EXIT_SYSTEM, &format!("cannot note whose the tier was: {why}"));
     }
-    let short: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.was).collect();
     println!(
         "a data directory with {} and {} of the tier is in {}",
         count(streams.len() as u64, "stream"),
         count(chunks.len() as u64, "chunk"),
         args.data.display()
     );
-    let lost: u64 = short.iter().map(|stream| stream.was - stream.tail.seq_num).sum();
-    if short.is_empty() {
-        println!("every stream ends where it ended when its catalog was written");
-    } else {
-        println!(
-            "{} had not reached the tier: they are missing at the end of {}",
-            count(lost, "record"),
-            count(short.len() as u64, "stream")
-        );
-    }
-    let absent: u64 = streams.iter().map(|stream| stream.absent).sum();
-    if absent > 0 {
-        let of = streams.iter().filter(|stream| stream.absent > 0).count();
-        println!(
-            "{} has nothing there, of up to {}: they had expired, or had not reached the tier",
-            count(of as u64, "stream"),
-            count(absent, "record")
-        );
-    }
-    let damaged: Vec<_> = streams.iter().filter(|stream| stream.lost > 0).collect();
-    if !damaged.is_empty() {
-        let lost: u64 = damaged.iter().map(|stream| stream.lost).sum();
-        println!(
-            "{} of {} are LOST with objects that are missing or damaged: reading them fails",
-            count(lost, "record"),
-            count(damaged.len() as u64, "stream")
-        );
-    }
-    for stream in damaged.iter().filter(|_| args.streams) {
-        println!("  {} lacks {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
-    }
-    for stream in short.iter().filter(|_| args.streams) {
-        println!("  {} ends at {} and had come to {}", stream.name, stream.tail.seq_num, stream.was);
-    }
+    report::print_recovery_point(&streams, &catalog_ages);
+    report::print_streams(&streams, args.streams);
     if args.skip_seq_nums > 0 {
         println!(
             "each stream goes on {} behind the last that it is known to have had",
             count(args.skip_seq_nums.into(), "number")
         );
     }
-    let shards_count = runtime.block_on(class_shards_count(&bucket)).unwrap_or(0);
-    if shards_count > 0 {
-        println!(
-            "streams of the classes Standard and Express go on from their journals, and have lost nothing. If the buckets of Express are lost as well, see `millrace tier rebuild`"
-        );
+    let shards_count = GroupId::shards_count(classes.clone());
+    if args.without_express {
+        println!("Express streams are unavailable until `millrace tier rebuild` has given them a new journal");
+    } else if shards_count > 0 {
+        println!("streams of the classes Standard and Express continue from their journals");
     }
     let zones = if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
     let shards = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
     println!("start it with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
-    if args.no_verify {
-        return ExitCode::SUCCESS;
-    }
-    match runtime.block_on(verify(&bucket, &express, chunks)) {
+    println!(
+        "objects that were not adopted are kept; after checking the data, run `millrace tier confirm-restore {}`",
+        args.from
+    );
+    losses.iter().for_each(|loss| eprintln!("{loss}"));
+    let verified = runtime.block_on(async {
+        let mut lost_count = losses.len();
+        let mut chunks = chunks;
+        for id in classes {
+            let group = GroupListing::read(&bucket, id).await?;
+            // The journal is the authority for a class, and its next owner writes a new catalog.
+            lost_count += if group.catalog.is_some() { group.report_missing() } else { 0 };
+            chunks.extend(group.objects.iter().map(|(chunk, _)| (id, *chunk)));
+        }
+        if !args.no_verify {
+            verify(&bucket, &express, chunks).await?;
+        }
+        match lost_count {
+            0 => Ok(()),
+            _ => Err(format!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
+        }
+    });
+    match verified {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The directory can be started all the same")),
     }
 }
 
 /// It comes last: who has lost a cluster need not wait for it.
-async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], mut chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
+async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
     println!("all records are read now, to see whether they are whole; that may be cut short");
-    for group in classes(bucket).await? {
-        chunks.extend(bucket.objects(group).await.map_err(told)?.into_iter().map(|(id, _)| (group, id)));
-    }
     if prove_journals(bucket).await?.1 > 0 {
         return Err("a journal of a storage class is damaged: if a server says that it cannot do without that, see `millrace tier rebuild`".to_owned());
     }

@@ -16,14 +16,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use engine::driver::{JournalDesk, TierDesk, TierOrder};
-use engine::event::{CatalogPart, Looked, Merge, Proved, TierDone, TierJob, WriteThrough};
+use engine::event::{CatalogPart, Listing, Looked, Merge, Proved, TierDone, TierJob, WriteThrough};
 use model::config::MeteredClass;
 use model::{GroupId, ShardId, StreamId};
 use rustix::fs::{FallocateFlags, fallocate};
 use tiering::bucket::{Bucket, BufWriter, Unfit};
 use tiering::disk_cache::DiskCache;
 use tiering::failures::Operation;
+use tiering::inventory::superseded_catalogs;
 use tiering::journal::{FETCH_BYTES_MAX, Place};
+use tiering::lineage::{awaits_confirmation, restores_between};
 use tiering::progress::{self, Progress};
 use tiering::shelf::Shelf;
 use tiering::zones::{LATE_MIB_MAX, Zones};
@@ -318,17 +320,19 @@ impl Room {
             chunks.sort_unstable();
             chunks.dedup();
         }
+        let confirmed_term = self.shelf.bucket().confirmed_term(group).await;
+        let listed = listed.and_then(|chunks| Ok(Listing { chunks, confirmed_term: confirmed_term? }));
         order.done(TierDone::Listed(listed.map_err(|failure| failure.to_string())));
     }
 
     async fn catalog(self: Arc<Self>, part: CatalogPart, order: TierOrder) {
-        let (group, index, is_last) = (part.group, part.index, part.is_last);
+        let CatalogPart { group, index, term, is_last, .. } = part;
         let written = self.storing(self.write_catalog(order.shard, part)).await;
         let is_there = is_last && written.is_ok();
         order.done(TierDone::Written(written.map_err(|failure| failure.to_string())));
         if is_there {
             // What is not deleted now, the next one finds again.
-            let _ = self.claim.storing(self.shelf.bucket(), self.tidy(group, index)).await;
+            let _ = self.claim.storing(self.shelf.bucket(), self.tidy(group, index, term)).await;
         }
     }
 
@@ -356,12 +360,18 @@ impl Room {
 
     /// Keeps only the newest catalogs of a group, and of its notes those that the newest does not have. Others stay for a while as well: the basins that
     /// they name are in the catalog of the metadata, which may be older.
-    async fn tidy(&self, group: GroupId, index: u64) -> Result<(), Failure> {
+    async fn tidy(&self, group: GroupId, index: u64, term: u64) -> Result<(), Failure> {
         for bucket in self.buckets() {
             // One zone may be away.
             let Ok((catalogs, notes)) = bucket.catalogs(group).await else { continue };
-            let notes = notes.into_iter().filter(|note| note.index <= index && note.age >= self.notes_age);
-            let old = catalogs.into_iter().skip(CATALOGS_KEPT).chain(notes).map(|dated| dated.name).collect();
+            let was_restored = catalogs.iter().chain(&notes).any(|old| restores_between(old.term, term) > 0);
+            let confirmed_term = if was_restored { self.shelf.bucket().confirmed_term(group).await? } else { 0 };
+            let notes = notes.into_iter().filter(|note| {
+                note.index <= index
+                    && note.age >= self.notes_age
+                    && !awaits_confirmation(note.term, term, confirmed_term)
+            });
+            let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
             let delete = |name: String| {
                 let bucket = bucket.clone();
                 // One that may not be deleted is in nobody's way.
@@ -488,5 +498,3 @@ const LOOKED_MAX: usize = 4096;
 const DELETE_PAUSE: Duration = Duration::from_secs(60);
 /// When so many objects could not be deleted, the rest is left for later: they are found as strays.
 const FAILURES_MAX: usize = 8;
-/// Catalogs of a group that stay: one that is damaged has another behind it.
-const CATALOGS_KEPT: usize = 3;

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clap::value_parser;
-use engine::format::catalog;
 use engine::shard::SKIPPED_MAX;
 use model::GroupId;
-use tiering::bucket::{Bucket, Dated};
-use tiering::{Chunk, ChunkId, Failure, Sink as _, name};
+use tiering::bucket::Bucket;
+use tiering::lineage::{awaits_confirmation, restores_between};
+use tiering::{ChunkId, Failure, name};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::node::{EXIT_DAMAGED, EXIT_SETTINGS, EXIT_SYSTEM, refuse};
-use crate::tier::contents::{WHOLE, for_each, journals, prove, prove_journals, tell_missing, told};
+use crate::tier::contents::{GroupListing, WHOLE, classes, for_each, journals, prove, prove_journals, told};
 use crate::tier::open_express;
 use crate::tier::rebuild::rebuild;
 
@@ -39,6 +39,8 @@ enum What {
     Cost(CostArgs),
     /// Gives a storage class whose journal is lost a new one, of what the tier has. Its last seconds are LOST. Stop all servers first
     Rebuild(RebuildArgs),
+    /// Allows a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
+    ConfirmRestore(Of),
 }
 
 #[derive(Debug, clap::Args)]
@@ -95,6 +97,7 @@ struct CostArgs {
 pub(crate) fn tier(args: &TierArgs) -> ExitCode {
     let (What::Ls(of)
     | What::Verify(of)
+    | What::ConfirmRestore(of)
     | What::Gc(GcArgs { of, .. })
     | What::Cost(CostArgs { of, .. })
     | What::Rebuild(RebuildArgs { of, .. })) = &args.what;
@@ -109,10 +112,11 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
         match &args.what {
             What::Ls(_) => list(&bucket).await,
             What::Verify(_) => verify(&bucket).await,
+            What::ConfirmRestore(_) => confirm_restore(&bucket).await,
             What::Gc(_) => show_garbage(&bucket).await,
             What::Cost(args) => estimate(&bucket, args).await,
             What::Rebuild(RebuildArgs { class, express, skip_seq_nums, .. }) => {
-                rebuild(&bucket, &open_express(express)?, *class, *skip_seq_nums).await.map(|said| print!("{said}"))
+                rebuild(&bucket, &open_express(express)?, *class, *skip_seq_nums).await
             }
         }
     });
@@ -137,26 +141,6 @@ pub(crate) fn open(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     Ok((Arc::new(bucket), runtime))
 }
 
-/// Chunks of a group that are in its newest catalog, and all objects with their sizes.
-async fn group_of(bucket: &Bucket, id: GroupId) -> Result<(Vec<Chunk>, Vec<(ChunkId, u64)>, Option<Duration>), String> {
-    loop {
-        let newest = bucket.catalogs(id).await.map_err(told)?.0.into_iter().next();
-        let listed = match &newest {
-            Some(newest) => {
-                let bytes = bucket.whole(&newest.name).await.map_err(told)?;
-                catalog::chunks(&bytes).map_err(|_| format!("{} is damaged", newest.name))?
-            }
-            None => Vec::new(),
-        };
-        let objects = bucket.objects(id).await.map_err(told)?;
-        // An object that is needed no more goes once there is a later catalog: what is missing without one is lost.
-        let is_newest = |later: &[Dated]| later.first().map(|later| &later.name) == newest.as_ref().map(|it| &it.name);
-        if is_newest(&bucket.catalogs(id).await.map_err(told)?.0) {
-            return Ok((listed, objects, newest.map(|newest| newest.age)));
-        }
-    }
-}
-
 async fn list(bucket: &Bucket) -> Result<(), String> {
     if let Some((_, owner)) = bucket.owner().await.map_err(told)? {
         println!("it belongs to {owner}");
@@ -164,7 +148,8 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
     println!("{:>8} {:>8} {:>12} {:>22} {:>10}", "group", "objects", "bytes", "records from … ago", "catalog");
     let (mut count, mut bytes) = (0, 0);
     for id in bucket.groups().await.map_err(told)? {
-        let (listed, objects, age) = group_of(bucket, id).await?;
+        let group = GroupListing::read(bucket, id).await?;
+        let (listed, objects, age) = (group.listed(), &group.objects, group.catalog.as_ref().map(|(it, _)| it.age));
         let group_bytes: u64 = objects.iter().map(|(_, bytes)| bytes).sum();
         let first = listed.iter().map(|chunk| chunk.arrived_s.0).min();
         let last = listed.iter().map(|chunk| chunk.arrived_s.1).max();
@@ -190,9 +175,9 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
 
 async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
     let (mut count, mut lost) = prove_journals(bucket).await?;
-    for id in bucket.groups().await.map_err(told)? {
-        let (listed, objects, _) = group_of(bucket, id).await?;
-        lost += tell_missing(id, &listed, &objects);
+    for id in expected_groups(bucket).await? {
+        let group = GroupListing::read(bucket, id).await?;
+        lost += group.report_missing();
         let read = |(chunk, _)| {
             let bucket = Arc::clone(bucket);
             async move {
@@ -203,31 +188,73 @@ async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
                 }
             }
         };
-        let (whole, damaged) = for_each(objects, WHOLE, read).await?;
+        let (whole, damaged) = for_each(group.objects, WHOLE, read).await?;
         (count, lost) = (count + whole.iter().sum::<usize>(), lost + damaged);
     }
     println!("{count} objects are whole");
     if lost == 0 { Ok(()) } else { Err(format!("{lost} are damaged or missing")) }
 }
 
+/// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
+async fn expected_groups(bucket: &Bucket) -> Result<BTreeSet<GroupId>, String> {
+    let mut groups: BTreeSet<_> = bucket.groups().await.map_err(told)?.into_iter().collect();
+    let mut groups_count = 0;
+    for id in groups.iter().filter(|id| !id.is_of_class()) {
+        if let Some((_, summary)) = GroupListing::read(bucket, *id).await?.catalog {
+            groups_count = summary.groups_count;
+            break;
+        }
+    }
+    groups.extend((0..=groups_count).map(GroupId).chain(classes(bucket).await?));
+    Ok(groups)
+}
+
 /// Whether a chunk is not there, and in no list.
 async fn is_gone(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
-    let is_it = |chunk: &Chunk| chunk.id == id;
-    let now = group_of(bucket, group).await;
-    now.is_ok_and(|(listed, objects, _)| !listed.iter().any(is_it) && !objects.iter().any(|(there, _)| *there == id))
+    GroupListing::read(bucket, group).await.is_ok_and(|now| {
+        !now.listed().iter().any(|chunk| chunk.id == id) && !now.objects.iter().any(|(there, _)| *there == id)
+    })
 }
 
 async fn show_garbage(bucket: &Bucket) -> Result<(), String> {
-    let mut count = 0;
+    let (mut count, mut held_count) = (0, 0);
     for id in bucket.groups().await.map_err(told)? {
-        let (listed, ..) = group_of(bucket, id).await?;
-        let listed: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
-        for old in bucket.chunks(id, STRAY).await.map_err(told)?.into_iter().filter(|old| !listed.contains(old)) {
-            println!("{}", name(id, old));
-            count += 1;
+        let group = GroupListing::read(bucket, id).await?;
+        let Some((catalog, summary)) = group.catalog else { continue };
+        let listed: BTreeSet<_> = summary.chunks.iter().map(|chunk| chunk.id).collect();
+        let confirmed_term = bucket.confirmed_term(id).await.map_err(told)?;
+        let old: BTreeSet<_> = bucket.chunks(id, STRAY).await.map_err(told)?.into_iter().collect();
+        for (chunk, _) in group.objects.into_iter().filter(|(chunk, _)| !listed.contains(chunk)) {
+            if awaits_confirmation(chunk.term, catalog.term, confirmed_term) {
+                println!("{} (not adopted by a restore)", name(id, chunk));
+                held_count += 1;
+            } else if old.contains(&chunk) {
+                println!("{}", name(id, chunk));
+                count += 1;
+            }
         }
     }
     println!("{count} objects are older than a day and in no list. A server deletes them within an hour of its start");
+    if held_count > 0 {
+        println!("{held_count} objects predate a restore and are kept until `millrace tier confirm-restore` is run");
+    }
+    Ok(())
+}
+
+/// Releases the objects from before the restore that each group's newest catalog descends from.
+async fn confirm_restore(bucket: &Bucket) -> Result<(), String> {
+    let mut restored_count = 0;
+    for id in bucket.groups().await.map_err(told)? {
+        let (catalogs, _) = bucket.catalogs(id).await.map_err(told)?;
+        if let Some(newest) = catalogs.first().filter(|newest| restores_between(0, newest.term) > 0) {
+            bucket.confirm_restore(id, newest.term).await.map_err(told)?;
+            restored_count += 1;
+        }
+    }
+    if restored_count == 0 {
+        return Err("no restored server has written to this tier: start it and check its data first".to_owned());
+    }
+    println!("confirmed the restore of {restored_count} groups: servers now delete the objects that it did not adopt");
     Ok(())
 }
 

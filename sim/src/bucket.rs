@@ -1,13 +1,17 @@
 //! The bucket that the tier is in, and the three of the class Express: no crash of a node touches them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{CatalogPart, WriteThrough};
+use engine::event::{CatalogPart, Listing, WriteThrough};
+use engine::format::catalog;
 use engine::shard::TieredGroup;
 use model::GroupId;
 use model::config::MeteredClass;
-use tiering::{ChunkId, Compression, Memory, Packing, name};
+use table::Row;
+use tiering::inventory::{Dated, Store, catalogs_and_notes, load_group, superseded_catalogs};
+use tiering::{Chunk, ChunkId, Compression, Failure, Memory, Packing, at_once, name};
 
 use crate::rng::Rng;
 use crate::zones::{self, Weather};
@@ -16,12 +20,14 @@ use crate::zones::{self, Weather};
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Bucket {
     pub(crate) chunks: Memory,
-    /// Catalogs of groups, by the last entry that each has and the term of who wrote it,
-    catalogs: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
+    /// Complete catalogs by group and object name,
+    catalogs: BTreeMap<(GroupId, String), Bytes>,
     /// and those that have not come to their end.
     begun: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
     /// What was noted since. It stays, though a catalog have it by now.
-    notes: BTreeMap<(GroupId, ChunkId), Bytes>,
+    notes: BTreeMap<(GroupId, String), Bytes>,
+    /// The term of each group when an operator last confirmed a restore.
+    pub(crate) confirmed_terms: BTreeMap<GroupId, u64>,
     zones: [Zone; 3],
     pub(crate) counts: TierCounts,
 }
@@ -39,7 +45,7 @@ pub(crate) struct TierCounts {
 #[derive(Debug, Default, Clone)]
 struct Zone {
     chunks: Memory,
-    notes: BTreeMap<(GroupId, ChunkId), Bytes>,
+    notes: BTreeMap<(GroupId, String), Bytes>,
 }
 
 /// So small that streams are large, and a segment has several chunks.
@@ -55,17 +61,19 @@ impl Bucket {
         let begun = self.begun.remove(&(group, index, term)).filter(|_| !is_first);
         let mut catalog = begun.unwrap_or_default();
         catalog.extend_from_slice(&bytes);
-        let to = if is_last { &mut self.catalogs } else { &mut self.begun };
-        to.insert((group, index, term), catalog);
-        if is_last {
-            // Nobody asks for those before.
-            self.catalogs.retain(|(of, at, _), _| *of != group || *at >= index);
+        if !is_last {
+            self.begun.insert((group, index, term), catalog);
+            return;
+        }
+        self.catalogs.insert((group, format!("catalog/{:08x}/{index:016x}-{term:016x}", group.0)), catalog.into());
+        for old in superseded_catalogs(self.catalogs_of(group).0, term, self.confirmed_term(group)) {
+            self.catalogs.remove(&(group, old.name));
         }
     }
 
     /// Stores what is written through.
     pub(crate) fn write_through(&mut self, job: &WriteThrough, weather: Weather) -> Result<(), String> {
-        let (objects, id) = (job.perform(PACKING.compression)?, (job.group, job.id));
+        let objects = job.perform(PACKING.compression)?;
         let mut buckets: Vec<_> = match job.class {
             MeteredClass::Native | MeteredClass::Standard => vec![(&mut self.chunks, &mut self.notes)],
             MeteredClass::Express => self.zones.iter_mut().map(|zone| (&mut zone.chunks, &mut zone.notes)).collect(),
@@ -75,15 +83,16 @@ impl Bucket {
         let written = zones::write(&objects, buckets.len(), weather, &mut rng);
         for ((chunks, notes), mut came) in buckets.iter_mut().zip(written.buckets) {
             came.remove(&name(job.group, job.id)).into_iter().for_each(|chunk| chunks.put(job.group, job.id, chunk));
-            notes.extend(came.into_values().map(|note| (id, note)));
+            notes.extend(came.into_iter().map(|(name, note)| ((job.group, name), note)));
         }
         if written.is_told { Ok(()) } else { Err(SLOW_DOWN.into()) }
     }
 
     /// The chunks of a group in all buckets, whoever knows of them.
-    pub(crate) fn list(&self, group: GroupId) -> Vec<ChunkId> {
+    pub(crate) fn list(&self, group: GroupId) -> Listing {
         let all = self.zones.iter().map(|zone| &zone.chunks).chain([&self.chunks]);
-        all.flat_map(|chunks| chunks.names_of(group)).collect::<BTreeSet<_>>().into_iter().collect()
+        let chunks: BTreeSet<_> = all.flat_map(|chunks| chunks.names_of(group)).collect();
+        Listing { chunks: chunks.into_iter().collect(), confirmed_term: self.confirmed_term(group) }
     }
 
     /// Deletes them in all buckets.
@@ -114,13 +123,85 @@ impl Bucket {
 
     /// All that there is of a group.
     pub(crate) fn group(&self, id: GroupId) -> TieredGroup {
-        let catalogs = self.catalogs.range((id, 0, 0)..=(id, u64::MAX, u64::MAX));
-        TieredGroup {
-            id,
-            catalog: catalogs.last().map(|(_, catalog)| Bytes::copy_from_slice(catalog)),
-            notes: self.notes.iter().filter(|((of, _), _)| *of == id).map(|(_, note)| note.clone()).collect(),
-            chunks: self.chunks.chunks_of(id).expect("nothing is damaged there"),
-            missing: Vec::new(),
+        let view = View { bucket: self, omissions: None };
+        at_once(load_group(&view, id, catalog::summarize)).expect("a simulated bucket is always available")
+    }
+
+    /// Returns the term of the newest catalog of a group, or 0.
+    pub(crate) fn catalog_term(&self, group: GroupId) -> u64 {
+        self.catalogs_of(group).0.first().map_or(0, |newest| newest.term)
+    }
+
+    /// Returns the chunks that the newest catalog of a group lists.
+    pub(crate) fn listed_chunks(&self, group: GroupId) -> Vec<Chunk> {
+        let newest = self.catalogs_of(group).0.into_iter().next();
+        newest.and_then(|newest| catalog::chunks(&self.catalogs[&(group, newest.name)]).ok()).unwrap_or_default()
+    }
+
+    /// Deletes all catalogs of a group.
+    pub(crate) fn delete_catalogs(&mut self, group: GroupId) {
+        self.catalogs.retain(|(of, _), _| *of != group);
+    }
+
+    fn confirmed_term(&self, group: GroupId) -> u64 {
+        self.confirmed_terms.get(&group).copied().unwrap_or(0)
+    }
+
+    fn catalogs_of(&self, group: GroupId) -> (Vec<Dated>, Vec<Dated>) {
+        let names = self.catalogs.keys().chain(self.notes.keys()).filter(|(of, _)| *of == group);
+        catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, Duration::ZERO))))
+    }
+}
+
+/// A bucket as a restore reads it.
+pub(crate) struct View<'a> {
+    pub(crate) bucket: &'a Bucket,
+    /// If set, listings of groups and chunks silently lose entries, chosen by this seed.
+    pub(crate) omissions: Option<u64>,
+}
+
+impl View<'_> {
+    /// Truncates a listing, or removes single entries from it.
+    fn omit<T>(&self, mut entries: Vec<T>) -> Vec<T> {
+        if let Some(mut rng) = self.omissions.map(|seed| Rng::new(seed ^ entries.len() as u64)) {
+            if rng.one_in(2) {
+                entries.truncate(rng.at(entries.len() + 1));
+            } else {
+                entries.retain(|_| rng.percent(70));
+            }
         }
+        entries
+    }
+}
+
+impl Store for View<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, Failure> {
+        let groups: BTreeSet<_> = self.bucket.catalogs.keys().map(|(group, _)| *group).collect();
+        Ok(self.omit(groups.into_iter().collect()))
+    }
+
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
+        Ok(self.bucket.catalogs_of(group))
+    }
+
+    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, Failure> {
+        let objects = self.bucket.chunks.objects().filter(|(of, ..)| *of == group);
+        Ok(self.omit(objects.map(|(_, id, object)| (id, object.len() as u64)).collect()))
+    }
+
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, Failure> {
+        let names: BTreeSet<_> = names.into_iter().collect();
+        let objects =
+            self.bucket.catalogs.iter().chain(&self.bucket.notes).filter(|((_, name), _)| names.contains(name));
+        Ok(objects.map(|((_, name), bytes)| (name.clone(), bytes.clone())).collect())
+    }
+
+    async fn read_indexes(
+        &self,
+        group: GroupId,
+        chunks: Vec<(ChunkId, u64)>,
+    ) -> Result<Vec<(Chunk, Vec<Row>)>, Failure> {
+        let wanted: BTreeSet<_> = chunks.into_iter().map(|(id, _)| id).collect();
+        Ok(self.bucket.chunks.chunks_of(group)?.into_iter().filter(|(chunk, _)| wanted.contains(&chunk.id)).collect())
     }
 }

@@ -49,6 +49,9 @@ pub struct SimArgs {
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
     pub lasting: bool,
+    /// Concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
+    #[arg(long, conflicts_with_all = ["nodes", "tier", "list", "classes", "trace", "multi_shard", "lasting"])]
+    pub restore: bool,
     /// Only these faults, by comma; `none`; or `list` to see their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
@@ -100,7 +103,7 @@ pub fn run_command(args: &SimArgs) -> ExitCode {
 fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
     let Some(faults) = faults_of(&args.faults)? else { return Ok(ExitCode::SUCCESS) };
     catch_panics();
-    if args.nodes > 1 || args.classes || args.multi_shard || args.lasting {
+    if args.nodes > 1 || args.classes || args.multi_shard || args.lasting || args.restore {
         let seed = args.seed.unwrap_or(1);
         let seeds = Seeds {
             seeds: args.seeds.unwrap_or((seed, seed + 1)),
@@ -115,6 +118,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
         let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
         let run_seeds = if args.multi_shard { crate::cluster::multi_shard::run_seeds } else { run_seeds };
         let run_seeds = if args.lasting { crate::cluster::lasting::run_seeds } else { run_seeds };
+        let run_seeds = if args.restore { crate::restore::run_seeds } else { run_seeds };
         return Ok(run_seeds(&seeds, trace_file(args)?, || {
             #[cfg(feature = "mutations")]
             crate::mutants::plant();

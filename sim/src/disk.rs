@@ -12,7 +12,7 @@ use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};
 use table::{BlockAt, Built, Row, Table, TableId, TableInfo};
-use tiering::{Chunk, Failure, Known, Memory, Wanted};
+use tiering::{Chunk, Failure, Known, Memory, Packing, Wanted};
 
 use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
@@ -292,6 +292,36 @@ impl Disk {
 
     /// Makes a chunk.
     pub(crate) fn cut(&self, cut: &Cut) -> Result<(Stored, Vec<u8>), String> {
+        self.cut_with(cut, PACKING)
+    }
+
+    /// Builds all chunks of a job without storing them.
+    pub(crate) fn cut_all(&self, first: &Cut, packing: Packing) -> Result<Vec<(Stored, Vec<u8>)>, String> {
+        let mut objects = Vec::new();
+        let all = first.one_by_one(|cut| {
+            let (stored, object) = self.cut_with(cut, packing)?;
+            objects.push(object);
+            Ok(stored)
+        })?;
+        Ok(all.into_iter().zip(objects).collect())
+    }
+
+    /// Stores a random subset of the chunks of a job, as a crash during concurrent uploads does.
+    pub(crate) fn store_some(&mut self, first: &Cut, rng: &mut Rng) {
+        for (stored, object) in self.cut_all(first, PACKING).unwrap_or_default() {
+            if let Some(chunk) = stored.chunk.filter(|_| rng.percent(50)) {
+                self.tier.chunks.put(first.group, chunk.id, object);
+            }
+        }
+    }
+
+    /// Ends the process: work in progress has no effect.
+    pub(crate) fn abandon_work(&mut self) {
+        self.work.clear();
+        self.forget();
+    }
+
+    fn cut_with(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
         let block = |table: &Table, at: BlockAt| {
             let start = usize::try_from(table.offset(at.block)).expect("tables fit memory");
             table.block(at.block, self.table_bytes(at.table, start, BLOCK_BYTES)).map_err(|error| error.to_string())
@@ -301,8 +331,8 @@ impl Disk {
             let bytes = self.bytes(cut.segment).get(start..start + len);
             bytes.map(|bytes| Some(Bytes::copy_from_slice(bytes))).ok_or_else(|| "the segment is gone".to_owned())
         };
-        let (stored, object) = cut.perform(PACKING, block, log)?;
-        if let Some(following) = cut.following(PACKING, block)?.filter(|_| stored.damaged.is_none()) {
+        let (stored, object) = cut.perform(packing, block, log)?;
+        if let Some(following) = cut.following(packing, block)?.filter(|_| stored.damaged.is_none()) {
             assert_eq!(following.after, stored.next, "a chunk ends where the next one was to begin");
         }
         Ok((stored, object))
@@ -429,7 +459,7 @@ impl Disk {
                 // A table that no list names, or a list that has just taken the place of the one before.
                 Work::Table(job) if rng.percent(50) => drop(self.make(job.clone())),
                 // An object that nobody hears of.
-                Work::Tier(TierJob::Store(cut)) if rng.percent(50) => drop(self.store(cut)),
+                Work::Tier(TierJob::Store(cut)) => self.store_some(cut, rng),
                 Work::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
                     drop(self.tier.write_through(job, Weather::Rough))
                 }

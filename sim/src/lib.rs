@@ -14,6 +14,7 @@ mod mutants;
 mod node;
 mod payload;
 mod plan;
+mod restore;
 mod rng;
 mod run;
 mod scratch;

@@ -20,7 +20,7 @@ use crate::coverage::Fault;
 use crate::plan::Plan;
 use crate::run::{Outcome, catch_panics, run};
 use crate::violation::{Rule, Violation};
-use crate::{classes, cluster};
+use crate::{classes, cluster, restore};
 
 /// Settings of `millrace-sim` that only the feature `mutations` has.
 #[derive(Debug, Clone, Args)]
@@ -133,6 +133,7 @@ enum Stage {
     Classes,
     Operator(Procedure),
     Lasting { nodes_count: u16 },
+    Restore,
 }
 
 impl Stage {
@@ -149,6 +150,8 @@ impl Stage {
             Self::Lasting {
                 nodes_count: if matches!(mutation, Mutation::RivalLeadersStay) { 5 } else { CLUSTER_NODES },
             }
+        } else if mutation.is_of_restore() {
+            Self::Restore
         } else if mutation.is_of_clusters() {
             Self::Cluster { has_tier }
         } else {
@@ -192,6 +195,10 @@ impl Bench {
             Stage::Lasting { nodes_count } => {
                 let lived = cluster::lasting::run(seed, nodes_count, None);
                 (lived.simulated_us, lived.broken.map(|what| Violation { rule: Rule::Replicated, what }))
+            }
+            Stage::Restore => {
+                let outcome = restore::run(seed, 1);
+                (outcome.simulated_us, outcome.violation.map(|what| Violation { rule: Rule::Restore, what }))
             }
             Stage::Classes => {
                 let lived = classes::run(seed, 1, None);

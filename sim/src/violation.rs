@@ -74,6 +74,7 @@ rules! {
     Budget, "every bound is kept";
     Answered, "every request is answered, once";
     ComesBack, "what a crash leaves is enough to come back, exactly";
+    Restore, "a restore keeps what a catalog lists, and reports what is lost";
     DamageTold, "damage is refused or told, never served";
     Basins, "fronts see only durable basins";
     Tokens, "fronts see only durable access tokens, and each is issued once";

@@ -23,13 +23,15 @@ use tokio::task::JoinSet;
 use url::Url;
 
 use crate::chunk::{ChunkId, OpenChunk};
-use crate::create::{Name, Sink};
+use crate::create::{Name, Sink, create};
 use crate::directory::Directory;
 pub use crate::directory::InParts;
 use crate::failures::{Monitor, Operation};
 use crate::find::{CATALOGS, Failure, chunk_of, name};
 use crate::gate::Gate;
 use crate::hedge::Usual;
+use crate::inventory::{Dated, catalogs_and_notes};
+use crate::listing::CompleteListings;
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 
@@ -64,17 +66,6 @@ pub struct Bucket {
     parts: Option<InParts>,
     monitor: Arc<Monitor>,
     gate: Option<Gate>,
-}
-
-/// A catalog or a note.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dated {
-    /// The object.
-    pub name: String,
-    /// The last entry of its group when it was begun.
-    pub index: u64,
-    /// How long ago it was written.
-    pub age: Duration,
 }
 
 /// Why a bucket is of no use.
@@ -139,13 +130,13 @@ impl Bucket {
             ObjectStoreScheme::AmazonS3 => AmazonS3Builder::from_env()
                 .with_url(text)
                 .with_retry(retry)
-                .with_http_connector(Connector)
+                .with_http_connector(CompleteListings(Connector))
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::GoogleCloudStorage => GoogleCloudStorageBuilder::from_env()
                 .with_url(text)
                 .with_retry(retry)
-                .with_http_connector(Connector)
+                .with_http_connector(CompleteListings(Connector))
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::MicrosoftAzure => MicrosoftAzureBuilder::from_env()
@@ -343,16 +334,29 @@ impl Bucket {
     /// When the bucket does not answer.
     pub async fn catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
         let folder = format!("{CATALOGS}/{:08x}", group.0);
-        let dated = |object: &ObjectMeta| {
-            let file = object.location.filename()?;
-            let index = u64::from_str_radix(file.split('-').next()?, 16).ok()?;
-            let age = SystemTime::now().duration_since(object.last_modified.into()).unwrap_or_default();
-            Some(Dated { name: format!("{folder}/{file}"), index, age })
-        };
-        let mut all: Vec<_> = self.folder(&folder).await?.objects.iter().filter_map(dated).collect();
-        all.sort_unstable_by(|a, b| b.name.cmp(&a.name));
-        // A note names its chunk, too.
-        Ok(all.into_iter().partition(|dated| dated.name.split('-').count() == 2))
+        let age = |object: &ObjectMeta| SystemTime::now().duration_since(object.last_modified.into());
+        let objects = self.folder(&folder).await?.objects;
+        let files = objects.iter().filter_map(|it| Some((it.location.filename()?, age(it).unwrap_or_default())));
+        Ok(catalogs_and_notes(group, files))
+    }
+
+    /// Returns the term of a group when an operator last confirmed a restore, or 0.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn confirmed_term(&self, group: GroupId) -> Result<u64, Failure> {
+        let markers = self.sizes(&format!("{CONFIRMED}/{:08x}", group.0)).await?;
+        Ok(markers.iter().filter_map(|(name, _)| u64::from_str_radix(name, 16).ok()).max().unwrap_or(0))
+    }
+
+    /// Records that an operator has confirmed every restore of a group up to `term`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn confirm_restore(&self, group: GroupId, term: u64) -> Result<(), Failure> {
+        create(self, &format!("{CONFIRMED}/{:08x}/{term:016x}", group.0), Bytes::new()).await
     }
 
     /// The names of all objects, whatever they are.
@@ -382,8 +386,15 @@ impl Bucket {
     async fn folder(&self, name: &str) -> Result<ListResult, Failure> {
         self.admit(Operation::List).await?;
         count(&REQUESTS.writes);
-        let listed = self.store.list_with_delimiter(Some(&self.path(name))).await;
-        self.monitor.record(Operation::List, listed.map_err(|error| failure(name, &error)))
+        let path = self.path(name);
+        let listed = self.store.list_with_delimiter(Some(&path)).await;
+        let mut listed = self.monitor.record(Operation::List, listed.map_err(|error| failure(name, &error)))?;
+        // Consoles and copy tools create empty objects as folder markers: `a/`, `a` or `a_$folder$`.
+        let is_marker = |location: &Path| {
+            *location == path || listed.common_prefixes.contains(location) || location.as_ref().ends_with("_$folder$")
+        };
+        listed.objects.retain(|object| !is_marker(&object.location));
+        Ok(listed)
     }
 
     /// Whose the place is, and whose it was.
@@ -504,6 +515,7 @@ const ENDS_BYTES: u64 = 256 << 10;
 /// So many create the object of a probe at once.
 const RACERS: u8 = 4;
 const OWNERS: &str = "owner";
+const CONFIRMED: &str = "confirmed";
 const PLACE: &str = "place";
 /// A catalog that is larger goes in parts of this size.
 const CATALOG_PART_BYTES: usize = 8 << 20;

@@ -23,8 +23,12 @@ mod find;
 pub mod gate;
 #[cfg(feature = "bucket")]
 mod hedge;
+pub mod inventory;
 #[cfg(feature = "bucket")]
 pub mod journal;
+pub mod lineage;
+#[cfg(feature = "bucket")]
+mod listing;
 mod memory;
 mod merge;
 mod pages;

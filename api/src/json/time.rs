@@ -2,7 +2,8 @@
 
 /// A time given in milliseconds since the Unix epoch, as `2026-11-24T07:05:09.042Z`. Times beyond the year 9999,
 /// which the notation does not have, are shown as its last millisecond.
-pub(crate) fn rfc3339(unix_ms: u64) -> String {
+#[must_use]
+pub fn rfc3339(unix_ms: u64) -> String {
     let unix_ms = unix_ms.min(LAST_MS);
     let (days, ms) = (unix_ms / DAY_MS, unix_ms % DAY_MS);
     let (year, month, day) = civil_from_days(days);

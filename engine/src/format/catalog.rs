@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use model::GroupId;
 use tiering::Chunk;
+use tiering::inventory::CatalogSummary;
 
 use crate::format::checkpoint::{End, PieceKind, Pieces, next_piece};
 use crate::format::chunk::get_chunks;
@@ -20,12 +21,25 @@ pub fn begin(groups_count: usize) -> Vec<u8> {
     [&MAGIC[..], &groups_count.to_le_bytes()].concat()
 }
 
-/// What it ends with, when the last entry that had been applied at its beginning was this one.
+/// Returns the final piece of a catalog that was started at `applied_index`.
+///
+/// A catalog has no log position, so the field that holds one in a checkpoint holds the segment size. Version 0.2.0
+/// wrote 0 there and ignores the field.
 #[must_use]
-pub fn end(group: GroupId, applied_index: u64) -> Bytes {
+pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
     let mut pieces = Pieces::default();
-    pieces.push(PieceKind::End, End { durable_lsn: Lsn(0), applied: vec![(group, applied_index)] }.encode());
+    let end = End { durable_lsn: Lsn(segment_bytes), applied: vec![(group, applied_index)] };
+    pieces.push(PieceKind::End, end.encode());
     pieces.finish()
+}
+
+/// Decodes the header fields of a catalog or a note. Returns `None` if it is corrupt or incomplete.
+#[must_use]
+pub fn summarize(catalog: &[u8]) -> Option<CatalogSummary> {
+    let (groups_count, pieces) = open(catalog).ok()?;
+    let (_, end) = next_piece(&mut Reader::new(&catalog[MAGIC.len() + size_of::<u32>() + pieces.len()..])).ok()?;
+    let segment_bytes = Some(End::decode(end).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
+    Some(CatalogSummary { groups_count, segment_bytes, chunks: chunks(catalog).ok()? })
 }
 
 /// The number of data groups, and the pieces but for the end.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::config::MeteredClass;
+use model::mutation::planted;
 use model::{GroupId, StreamId};
 use table::{Key, Row, Table};
 use tiering::{Change, Chunk, ChunkId, Failure, Known, Memory, Slice, Wanted};
@@ -63,7 +64,7 @@ pub enum TierDone {
     /// [`TierJob::Look`].
     Looked(Result<Looked, String>),
     /// [`TierJob::List`].
-    Listed(Result<Vec<ChunkId>, String>),
+    Listed(Result<Listing, String>),
     /// [`TierJob::Catalog`].
     Written(Result<(), String>),
     /// [`TierJob::Merge`].
@@ -167,6 +168,15 @@ pub struct CatalogPart {
     pub is_last: bool,
 }
 
+/// The candidates for garbage collection in one group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing {
+    /// Chunks that are old enough to be deleted if nothing references them. The list need not be complete.
+    pub chunks: Vec<ChunkId>,
+    /// The term of the group when an operator last confirmed a restore, or 0.
+    pub confirmed_term: u64,
+}
+
 /// Streams in a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Looked {
@@ -211,4 +221,21 @@ pub struct Stored {
     pub damaged: Option<Row>,
     /// It lacks what was damaged, since no replica has it.
     pub lacks_damaged: bool,
+}
+
+impl Stored {
+    /// Combines the results of the concurrent uploads of one job, given in chunk order.
+    ///
+    /// Only the chunks before the first failure count, so that the chunk list of a group never has a gap.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first upload if that one failed.
+    pub fn completed_prefix(results: Vec<Result<Self, String>>) -> Result<Vec<Self>, String> {
+        if let Some(Err(error)) = results.first() {
+            return Err(error.clone());
+        }
+        let results = results.into_iter();
+        Ok(planted!(results.map_while(Result::ok).collect(), FailedUploadSkipped => results.flatten().collect()))
+    }
 }

@@ -1,8 +1,10 @@
 //! A log made anew from what the tier has: catalogs say which streams there are, chunks have their records. Nothing is copied: what is made is a
 //! checkpoint whose records are all in the tier, and the log goes on behind it.
 //!
-//! A chunk has records of entries that were applied, whoever stored it and whether its group heard of it or not. So all that are whole count.
+//! A chunk has records of entries that were applied, whoever stored it and whether its group heard of it or not. So all that are whole count,
+//! up to the first gap of a stream (see `adopt`).
 
+mod adopt;
 mod gaps;
 
 use std::cmp::Reverse;
@@ -12,46 +14,24 @@ use bytes::Bytes;
 use model::{BasinInfo, GroupId, Position, StreamId};
 use replication::HardState;
 use table::{Builder, Edit, FileId, Manifest, Place, Row, TableId};
-use tiering::Chunk;
+pub use tiering::inventory::TieredGroup;
+use tiering::lineage::{RESTORE_TERM_STEP, restores_between};
+use tiering::{Chunk, ChunkId};
 
 use crate::format::catalog;
 use crate::format::checkpoint::{ColdSegments, End, GroupRow, Head, PieceKind, Pieces, TieredSegments, next_piece};
 use crate::format::codec::{Reader, Writer};
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
-use crate::read::cut::row_of;
-use crate::read::whole;
 use crate::shard::ShardConfig;
 use crate::shard::checkpoint::put_tiered;
 use crate::shard::copy::Came;
+use crate::shard::restore::adopt::{Adopted, Candidate, Losses, adopt};
 use crate::shard::restore::gaps::Gaps;
 use crate::stream::catalog::{generation_of, place_of};
-use crate::stream::index::{Cold, StreamIndex};
 use crate::stream::op::basins_payload;
 use crate::stream::row::put_row;
 use crate::stream::state::{Life, Stream};
-
-/// A group as the tier has it.
-#[derive(Debug)]
-pub struct TieredGroup {
-    /// Which.
-    pub id: GroupId,
-    /// Its newest catalog, unless none was written yet.
-    pub catalog: Option<Bytes>,
-    /// What was noted of some of its streams since, each of them a catalog as well.
-    pub notes: Vec<Bytes>,
-    /// All its chunks that are whole, with their rows.
-    pub chunks: Vec<(Chunk, Vec<Row>)>,
-    /// Those that it had, and that are missing or damaged.
-    pub missing: Vec<Chunk>,
-}
-
-impl TieredGroup {
-    /// The chunks that it should have.
-    fn listed(&self) -> impl Iterator<Item = Chunk> {
-        self.chunks.iter().map(|(chunk, _)| *chunk).chain(self.missing.iter().copied())
-    }
-}
 
 /// The files of a shard's log.
 #[derive(Debug)]
@@ -79,6 +59,10 @@ pub struct RestoredStream {
     pub lost: u64,
     /// Records that it may have had, and of which the tier has none: they had expired, or had not come there.
     pub absent: u64,
+    /// The end of the records that are in the tier but follow an unfinished upload, and are therefore not restored.
+    pub abandoned_end: Option<u64>,
+    /// The arrival time of the newest restored record in Unix seconds, or 0 if there is none.
+    pub arrived_s: u32,
 }
 
 /// The basins of streams that were noted: their own catalog may be older. Of those that had the same name the last one.
@@ -111,7 +95,7 @@ pub fn restore(
     let geometry = Geometry { segment_bytes: config.segment_bytes };
     // Chunks stand for the segments that the log has let go of, in the order of time.
     let mut chunks: Vec<_> =
-        groups.iter().flat_map(|group| group.listed().map(|c| (c.arrived_s, group.id, c.id))).collect();
+        groups.iter().flat_map(|group| all_chunks(group).map(|c| (c.arrived_s, group.id, c.id))).collect();
     chunks.sort_unstable();
     let numbers: BTreeMap<_, u64> = chunks.iter().map(|(_, group, id)| (*group, *id)).zip(1..).collect();
     let last = SegmentNo(numbers.len() as u64);
@@ -129,8 +113,8 @@ pub fn restore(
     let mut groups = groups;
     groups.sort_unstable_by_key(|group| group.id);
     for group in groups {
-        let mut all: Vec<_> = group.listed().collect();
-        let TieredGroup { id, catalog, notes, chunks, missing } = group;
+        let mut all: Vec<_> = all_chunks(&group).collect();
+        let TieredGroup { id, catalog, notes, chunks, missing, corrupt, term_max, .. } = group;
         let came = catalog.as_ref().map_or_else(|| Ok(Came::default()), |catalog| came_of(id, catalog))?;
         let row = match came.group {
             Some(row) => row,
@@ -148,8 +132,8 @@ pub fn restore(
         let with_records = chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.key.stream);
         let generations = rows.iter().map(|(_, stream)| stream.id).chain(with_records).map(generation_of);
         let generation = generations.chain([row.generation]).max().unwrap_or(0).saturating_add(GENERATIONS_BEHIND);
-        let terms = chunks.iter().map(|(chunk, _)| chunk.id.term).chain([row.hard_state.term]);
-        let term = terms.max().unwrap_or(0) + TERMS_BEHIND;
+        let catalog_term = row.hard_state.term;
+        let term = term_max.max(catalog_term) + RESTORE_TERM_STEP;
         let hard_state = HardState { term, vote: 0, commit: index };
         let group = GroupRow { applied_index: index, hard_state, end_index: index, generation, ..row };
         file.push(PieceKind::Group, group.encode());
@@ -171,26 +155,44 @@ pub fn restore(
             let basins = basins_payload((index, last_id + BASINS_BEHIND), noted.iter().filter(is_new));
             rest.push(PieceKind::Basins, basins);
         }
-        let mut found = rows_by_stream(id, chunks, &numbers);
-        let missing: Vec<_> =
-            missing.iter().map(|chunk| (chunk.arrived_s, place_in(numbers[&(id, chunk.id)]))).collect();
+        let listed = catalog.as_deref().and_then(|catalog| catalog::chunks(catalog).ok()).unwrap_or_default();
+        let place_of_chunk = |chunk: ChunkId| place_in(numbers[&(id, chunk)]);
+        let mut found = rows_by_stream(chunks, &listed, catalog_term, place_of_chunk);
+        let losses = Losses {
+            chunks: missing.iter().map(|chunk| (chunk.arrived_s, place_of_chunk(chunk.id))).collect(),
+            has_lost_catalog: catalog.is_none() || !corrupt.is_empty(),
+        };
         keep_newest(&mut rows);
-        let (mut pieces, mut skips) = (Rows::new(id, index), Vec::new());
+        let mut streams = Vec::with_capacity(rows.len());
         for (_, mut stream) in rows {
-            let was = stream.tail.seq_num;
-            let rows = found.remove(&stream.id).unwrap_or_default();
-            let first = stream.trim_point;
-            let (kept, lost) = take_over((id, &mut stream), rows, &missing);
-            let absent = if kept.is_empty() { stream.trim_point - first } else { 0 };
+            let (first, was) = (stream.trim_point, stream.tail.seq_num);
+            let candidates = found.remove(&stream.id).unwrap_or_default();
+            let Adopted { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             for row in &kept {
                 table.push(row).map_err(|error| error.to_string())?;
                 *elsewhere.entry(SegmentNo(row.place.file.0)).or_default() += 1;
             }
-            restored.push(RestoredStream { name: stream.name.to_string(), tail: stream.tail, was, lost, absent });
-            if skipped > 0 && stream.life == Life::Active {
-                skips.extend(skip(&mut stream, was, skipped));
+            let report = RestoredStream {
+                name: stream.name.to_string(),
+                tail: stream.tail,
+                was,
+                lost,
+                absent: if kept.is_empty() { stream.trim_point - first } else { 0 },
+                abandoned_end: abandoned.iter().map(|row| row.end_seq_num).max(),
+                arrived_s: kept.iter().filter(|row| row.records_count > 0).map(|row| row.arrived_s).max().unwrap_or(0),
+            };
+            streams.push((stream, report, abandoned));
+        }
+        let (mut pieces, mut skips) = (Rows::new(id, index), Vec::new());
+        for (mut stream, report, abandoned) in streams {
+            // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
+            // could confuse them with new records, so their sequence numbers are not reissued.
+            let shares_chunk = abandoned.iter().any(|row| elsewhere.contains_key(&SegmentNo(row.place.file.0)));
+            if (skipped > 0 || shares_chunk || report.absent > 0) && stream.life == Life::Active {
+                skips.extend(skip(&mut stream, report.was.max(report.abandoned_end.unwrap_or(0)), skipped));
             }
             pieces.push(&stream, &mut rest);
+            restored.push(report);
         }
         pieces.end(&mut rest);
         gaps.put(id, (term, index), &skips);
@@ -243,91 +245,30 @@ const fn place_in(number: u64) -> Place {
     Place { file: FileId(number), offset: BLOCK_BYTES as u64 }
 }
 
-/// The rows of a group, each where its chunk stands in the log; of copies one.
+/// Returns the intact and the missing chunks of a group.
+fn all_chunks(group: &TieredGroup) -> impl Iterator<Item = Chunk> {
+    group.chunks.iter().map(|(chunk, _)| *chunk).chain(group.missing.iter().copied())
+}
+
+/// Groups the rows of all chunks by stream. Each row gets the place that represents its chunk in the restored log.
 fn rows_by_stream(
-    id: GroupId,
     chunks: Vec<(Chunk, Vec<Row>)>,
-    numbers: &BTreeMap<(GroupId, tiering::ChunkId), u64>,
-) -> BTreeMap<StreamId, Vec<Row>> {
-    let mut found = BTreeMap::<StreamId, Vec<Row>>::new();
-    for (chunk, rows) in chunks {
-        let place = place_in(numbers[&(id, chunk.id)]);
+    listed: &[Chunk],
+    catalog_term: u64,
+    place_of_chunk: impl Fn(ChunkId) -> Place,
+) -> BTreeMap<StreamId, Vec<Candidate>> {
+    let listed: BTreeSet<_> = listed.iter().map(|chunk| chunk.id).collect();
+    let mut found = BTreeMap::<StreamId, Vec<Candidate>>::new();
+    for (Chunk { id, .. }, rows) in chunks {
+        let (place, is_listed) = (place_of_chunk(id), listed.contains(&id));
+        let restores_count = restores_between(catalog_term, id.term);
         for row in rows {
-            found.entry(row.key.stream).or_default().push(Row { place, ..row });
+            let candidate = Candidate { row: Row { place, ..row }, is_listed, restores_count };
+            found.entry(row.key.stream).or_default().push(candidate);
         }
-    }
-    for rows in found.values_mut() {
-        rows.sort_unstable_by_key(|row| (row.key, Reverse((row.end_seq_num, row.records_count)), row.place));
-        rows.dedup_by_key(|row| row.key);
     }
     found
 }
-
-/// Lets a stream have its records from its trim point on. Returns their rows, and how many records are lost. No record goes to the tier before all that
-/// come before it: so what has no row was trimmed, and the stream's own row is older than that; unless it was in a chunk that is missing.
-fn take_over((group, stream): (GroupId, &mut Stream), rows: Vec<Row>, missing: &[Missing]) -> (Vec<Row>, u64) {
-    let mut end = Position { seq_num: stream.trim_point, timestamp: 0 };
-    let (mut kept, mut lost, mut arrived_s) = (Vec::new(), 0, 0);
-    let whose = (group, stream.id);
-    for row in rows {
-        let first = row.key.first_seq_num;
-        if row.end_seq_num <= end.seq_num {
-            continue;
-        }
-        if first > end.seq_num {
-            if let Some(rows) = lost_rows(whose, (end, first), (arrived_s, row.arrived_s), missing) {
-                lost += first - end.seq_num;
-                kept.extend(rows);
-            } else {
-                stream.trim_point = first;
-                (kept, lost) = (Vec::new(), 0);
-            }
-        }
-        end = Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp };
-        arrived_s = row.arrived_s;
-        kept.push(row);
-    }
-    if !kept.is_empty() {
-        stream.tail = end;
-    } else if let Some(rows) = lost_rows(whose, (end, stream.tail.seq_num), (0, u32::MAX), missing) {
-        lost = stream.tail.seq_num - end.seq_num;
-        kept.extend(rows);
-    } else {
-        // No number is given twice where that can be had.
-        stream.trim_point = stream.tail.seq_num;
-    }
-    let segments = kept.iter().map(|row| SegmentNo(row.place.file.0));
-    let cold = segments.clone().min().zip(segments.max()).map(|(first, last)| Cold {
-        first,
-        last,
-        metered_bytes: kept.iter().map(|row| u64::from(row.metered_bytes)).sum(),
-        arrived_s: kept.iter().map(|row| row.arrived_s).min().unwrap_or(0),
-    });
-    stream.index = StreamIndex::try_from_parts([], cold).expect("what is cold is somewhere");
-    (kept, lost)
-}
-
-/// Rows of records that a missing chunk may have had, since it has some of the same time; `None` when there is no such chunk. Its place is in them, so
-/// reading them fails.
-fn lost_rows(
-    whose: (GroupId, StreamId),
-    (from, end_seq_num): (Position, u64),
-    (since_s, until_s): (u32, u32),
-    missing: &[Missing],
-) -> Option<impl Iterator<Item = Row>> {
-    // Clocks may have gone back.
-    let (since_s, until_s) =
-        (since_s.min(until_s).saturating_sub(CLOCK_S), since_s.max(until_s).saturating_add(CLOCK_S));
-    let spans = |(arrived_s, _): &&Missing| arrived_s.0 <= until_s && arrived_s.1 >= since_s;
-    let (arrived_s, place) = *missing.iter().find(spans).filter(|_| from.seq_num < end_seq_num)?;
-    let arrived_s = arrived_s.1.min(until_s);
-    // Whoever looks for a later time finds what is there.
-    let end = Position { seq_num: end_seq_num, ..from };
-    Some(whole::gaps(whose, from, end).map(move |gap| Row { place, arrived_s, ..row_of(&gap) }))
-}
-
-/// When the records of a chunk that is missing had arrived, and where it stands in the log.
-type Missing = ((u32, u32), Place);
 
 /// Lets a stream go on so many numbers behind those that it had, or is known to have had. Returns what it leaves out behind its records, if it has any.
 fn skip(stream: &mut Stream, was: u64, skipped: u32) -> Option<(StreamId, Position, Position)> {
@@ -372,12 +313,8 @@ impl Rows {
 
 /// Numbers that a stream may leave out at once: with records behind them in one row they are no more than a frame can have.
 pub const SKIPPED_MAX: u32 = 1 << 31;
-/// Chunks of whoever was there before have names with lower terms, though he had been elected since the last of them.
-const TERMS_BEHIND: u64 = 1 << 20;
 /// More streams than a group can have got since its last catalog.
 const GENERATIONS_BEHIND: u32 = 1 << 21;
 /// More basins than can have been made since.
 const BASINS_BEHIND: u64 = 1 << 32;
-/// What clocks of different nodes may differ by, or be set back.
-const CLOCK_S: u32 = 60;
 const PIECE_BYTES: usize = 64 << 10;

@@ -30,6 +30,8 @@ pub(crate) struct Disk {
     /// Beside it. The last of each group, while it is written, too.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
+    /// The term up to which an operator has confirmed restores.
+    pub(crate) confirmed_term: u64,
 }
 
 impl LogImage for Disk {
@@ -374,8 +376,8 @@ impl Rig {
                 self.step(Event::Tier(TierDone::Probed(access)));
             }
             TierJob::List(group) => {
-                let ids = self.disk.tier.names_of(group).collect();
-                self.step(Event::Tier(TierDone::Listed(Ok(ids))));
+                let (chunks, confirmed_term) = (self.disk.tier.names_of(group).collect(), self.disk.confirmed_term);
+                self.step(Event::Tier(TierDone::Listed(Ok(Listing { chunks, confirmed_term }))));
             }
             TierJob::Merge(merge) => {
                 let whole = |chunk: &tiering::Chunk| {

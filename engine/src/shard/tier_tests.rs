@@ -55,7 +55,9 @@ fn restored_without(gone: &[Chunk], lost: &Disk, skipped: u32) -> (Disk, Vec<Res
         let notes = lost.notes.get(&id).cloned().unwrap_or_default();
         let chunks = lost.tier.chunks_of(id).expect("intact").into_iter();
         let (missing, chunks): (Vec<_>, Vec<_>) = chunks.partition(|(chunk, _)| gone.contains(chunk));
-        TieredGroup { id, catalog, notes, chunks, missing: missing.into_iter().map(|(chunk, _)| chunk).collect() }
+        let missing = missing.into_iter().map(|(chunk, _)| chunk).collect();
+        let term_max = lost.tier.names_of(id).map(|chunk| chunk.term).max().unwrap_or(0);
+        TieredGroup { id, catalog, catalog_age: None, notes, chunks, missing, corrupt: Vec::new(), term_max }
     };
     let groups: Vec<_> = (0..=2).map(GroupId).map(of_group).collect();
     let basins = noted_basins(&groups).expect("notes are whole");
@@ -354,6 +356,7 @@ fn what_standard_streams_were_answered_for_outlives_all_disks() {
         let disk = if life % 2 == 0 { restored(&rig.disk, 0).0 } else { rig.disk };
         rig = Rig::recover_with(standard(), disk).expect("intact").0;
     }
+    rig.disk.confirmed_term = u64::MAX;
     // The bucket is listed once an hour.
     rig.pass(4_000_000);
     let objects = rig.disk.tier.objects().count();

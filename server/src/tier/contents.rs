@@ -1,6 +1,6 @@
 //! What there is in a tier, for whoever has nothing else.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::event::Proved;
 use engine::format::catalog;
-use engine::shard::TieredGroup;
 use model::GroupId;
 use table::Row;
-use tiering::bucket::{Bucket, Dated};
+use tiering::bucket::Bucket;
+use tiering::inventory::{CatalogSummary, Dated, Store, missing_catalog};
 use tiering::{Chunk, ChunkId, Failure, Memory, OpenChunk, Sink as _, Source, journal, name, rows_of};
 use tokio::task::JoinSet;
 
@@ -30,65 +30,86 @@ pub(crate) async fn has_been_left(bucket: &Bucket) -> Result<(), String> {
     Ok(())
 }
 
-/// All groups that the tier has.
-pub(crate) async fn load(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, String> {
-    let (mut groups, mut count) = (BTreeMap::new(), None);
-    // The classes go on from their journals.
-    for id in bucket.groups().await.map_err(told)?.into_iter().filter(|id| !id.is_of_class()) {
-        let group = load_group(bucket, id).await?;
-        let catalogs = group.catalog.iter().chain(&group.notes);
-        count =
-            count.or_else(|| catalogs.filter_map(|catalog| catalog::open(catalog).ok()).map(|(count, _)| count).next());
-        groups.insert(id, group);
+/// Reads the inventory of a bucket with concurrent requests.
+pub(crate) struct BucketStore<'a>(pub(crate) &'a Arc<Bucket>);
+
+impl Store for BucketStore<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, Failure> {
+        self.0.groups().await
     }
-    let nothing = "there is no catalog: nothing was stored here, or not by a millrace that can be restored";
-    let count = count.ok_or_else(|| nothing.to_owned())?;
-    // Where there is neither catalog nor note, nothing had come there yet.
-    let empty = |id| TieredGroup { id, catalog: None, notes: Vec::new(), chunks: Vec::new(), missing: Vec::new() };
-    Ok((0..=count).map(GroupId).map(|id| groups.remove(&id).unwrap_or_else(|| empty(id))).collect())
+
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
+        self.0.catalogs(group).await
+    }
+
+    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, Failure> {
+        self.0.objects(group).await
+    }
+
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, Failure> {
+        let read = |name: String| {
+            let bucket = Arc::clone(self.0);
+            async move { bucket.whole(&name).await.map(|bytes| (name, bytes)) }
+        };
+        Ok(for_each(names, PARTS, read).await.map_err(Failure::NotNow)?.0)
+    }
+
+    async fn read_indexes(
+        &self,
+        group: GroupId,
+        chunks: Vec<(ChunkId, u64)>,
+    ) -> Result<Vec<(Chunk, Vec<Row>)>, Failure> {
+        let read = |(id, bytes): (ChunkId, u64)| {
+            let bucket = Arc::clone(self.0);
+            async move { look_into(&bucket, group, id, bytes).await }
+        };
+        Ok(for_each(chunks, PARTS, read).await.map_err(Failure::NotNow)?.0)
+    }
 }
 
-/// One of them, or that of a storage class.
-pub(super) async fn load_group(bucket: &Arc<Bucket>, id: GroupId) -> Result<TieredGroup, String> {
-    let (catalogs, notes) = bucket.catalogs(id).await.map_err(told)?;
-    let mut catalog = None;
-    for dated in catalogs {
-        let bytes = bucket.whole(&dated.name).await.map_err(told)?;
-        if catalog::open(&bytes).is_ok() {
-            catalog = Some(bytes);
-            break;
+/// The newest catalog of a group and the chunk objects that existed while it was the newest.
+pub(crate) struct GroupListing {
+    id: GroupId,
+    /// The catalog, if there is one.
+    pub(crate) catalog: Option<(Dated, CatalogSummary)>,
+    /// The chunk objects with their sizes in bytes.
+    pub(crate) objects: Vec<(ChunkId, u64)>,
+}
+
+impl GroupListing {
+    /// Lists a group. A server may be using the tier at the same time.
+    pub(crate) async fn read(bucket: &Bucket, id: GroupId) -> Result<Self, String> {
+        let newest = async || Ok::<_, String>(bucket.catalogs(id).await.map_err(told)?.0.into_iter().next());
+        loop {
+            let mut catalog = None;
+            if let Some(dated) = newest().await? {
+                let bytes = bucket.whole(&dated.name).await.map_err(told)?;
+                let summary = catalog::summarize(&bytes).ok_or_else(|| format!("{} is damaged", dated.name))?;
+                catalog = Some((dated, summary));
+            }
+            let objects = bucket.objects(id).await.map_err(told)?;
+            // A listed chunk is deleted only after a later catalog has been written.
+            if newest().await?.map(|later| later.name).as_ref() == catalog.as_ref().map(|(dated, _)| &dated.name) {
+                return Ok(Self { id, catalog, objects });
+            }
         }
-        eprintln!("{} is damaged: the one before it is used", dated.name);
     }
-    let read = |note: Dated| {
-        let bucket = Arc::clone(bucket);
-        async move { bucket.whole(&note.name).await }
-    };
-    let (mut notes, _) = for_each(notes, PARTS, read).await?;
-    notes.retain(|note| catalog::open(note).is_ok());
-    let objects = bucket.objects(id).await.map_err(told)?;
-    let look = |(chunk, bytes): (ChunkId, u64)| {
-        let bucket = Arc::clone(bucket);
-        async move { look_into(&bucket, id, chunk, bytes).await }
-    };
-    let listed = catalog.as_deref().and_then(|catalog| catalog::chunks(catalog).ok()).unwrap_or_default();
-    tell_missing(id, &listed, &objects);
-    // Of a damaged chunk nobody knows from when it is, unless the catalog says so.
-    let (frames_bytes, tail_bytes, arrived_s) = (0, 0, (0, u32::MAX));
-    let found = objects.iter().map(|(id, bytes)| Chunk { id: *id, bytes: *bytes, frames_bytes, tail_bytes, arrived_s });
-    let mut missing: BTreeMap<_, _> = found.chain(listed).map(|chunk| (chunk.id, chunk)).collect();
-    let (chunks, _) = for_each(objects, PARTS, look).await?;
-    for (whole, _) in &chunks {
-        missing.remove(&whole.id);
-    }
-    Ok(TieredGroup { id, catalog, notes, chunks, missing: missing.into_values().collect() })
-}
 
-/// Tells of each chunk that is listed and has no object. Returns how many there are.
-pub(crate) fn tell_missing(group: GroupId, listed: &[Chunk], objects: &[(ChunkId, u64)]) -> usize {
-    let there: BTreeSet<_> = objects.iter().map(|(chunk, _)| *chunk).collect();
-    let missing = listed.iter().filter(|chunk| !there.contains(&chunk.id));
-    missing.inspect(|chunk| eprintln!("{} is missing", name(group, chunk.id))).count()
+    /// Returns the chunks that the catalog lists.
+    pub(crate) fn listed(&self) -> &[Chunk] {
+        self.catalog.as_ref().map_or(&[], |(_, summary)| &summary.chunks)
+    }
+
+    /// Prints each missing object, which is the catalog or a chunk that it lists, and returns their number.
+    pub(crate) fn report_missing(&self) -> usize {
+        if self.catalog.is_none() {
+            eprintln!("{}", missing_catalog(self.id));
+            return 1;
+        }
+        let found: BTreeSet<_> = self.objects.iter().map(|(id, _)| *id).collect();
+        let missing = self.listed().iter().filter(|chunk| !found.contains(&chunk.id));
+        missing.inspect(|chunk| eprintln!("{} is missing", name(self.id, chunk.id))).count()
+    }
 }
 
 /// Reads all of a chunk, and holds every byte of it against its checksum.

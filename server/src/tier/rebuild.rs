@@ -3,24 +3,28 @@
 use std::sync::Arc;
 
 use engine::driver::{FileChange, count, restore_class};
+use engine::format::catalog;
 use engine::shard::RestoredStream;
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
 use tiering::Failure;
 use tiering::bucket::Bucket;
+use tiering::inventory::load_group;
 use tiering::journal::Journal;
 
-use super::contents::{load_group, told};
+use super::contents::{BucketStore, told};
 use super::journal::{apply, name_of, places};
 use crate::peers::identity::random;
 
-/// Returns what to tell the operator. Each stream leaves out `skipped` numbers.
+/// Rebuilds the journal and prints a report. Each stream skips `skipped` sequence numbers.
+///
+/// If objects are missing or corrupt, the journal is still written and an error is returned.
 pub(crate) async fn rebuild(
     tier: &Arc<Bucket>,
     express: &[Bucket],
     group: GroupId,
     skipped: u32,
-) -> Result<String, String> {
+) -> Result<(), String> {
     let place = places(tier, express, CLASS_SHARDS_MAX)
         .remove(&group)
         .ok_or("the class Express needs its buckets: say --express")?;
@@ -29,15 +33,25 @@ pub(crate) async fn rebuild(
     }
     let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
+    let objects = load_group(&BucketStore(tier), group, catalog::summarize).await.map_err(told)?;
+    let losses = objects.losses();
     let stored = async {
-        let (changes, streams) = restore_class(load_group(tier, group).await?, &dir, skipped)?;
+        let (changes, streams) = restore_class(objects, &dir, skipped)?;
         let mut journal = Journal::anew(place, nonce).await.map_err(told)?;
         store(&mut journal, changes).await.map_err(told).map(|()| streams)
     };
     let streams = stored.await;
     // Nothing is in it that the buckets do not have.
     let _ = std::fs::remove_dir_all(&dir);
-    Ok(report(&streams?))
+    print!("{}", report(&streams?));
+    println!(
+        "after checking the streams, run `millrace tier confirm-restore` to release objects that were not adopted"
+    );
+    if losses.is_empty() {
+        return Ok(());
+    }
+    losses.iter().for_each(|loss| eprintln!("{loss}"));
+    Err(format!("the rebuild is incomplete: {} missing or corrupt", count(losses.len() as u64, "object")))
 }
 
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Failure> {
@@ -51,9 +65,14 @@ async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), Fa
 }
 
 fn report(streams: &[RestoredStream]) -> String {
-    let lines = streams.iter().map(|RestoredStream { name, tail, lost, .. }| match lost {
-        0 => format!("  {name} ends at {}\n", tail.seq_num),
-        _ => format!("  {name} ends at {}, and lacks {} before that\n", tail.seq_num, count(*lost, "record")),
+    let lines = streams.iter().map(|RestoredStream { name, tail, lost, abandoned_end, .. }| {
+        let cause = if abandoned_end.is_some() { " (unfinished upload)" } else { "" };
+        match lost {
+            0 => format!("  {name} ends at {}{cause}\n", tail.seq_num),
+            _ => {
+                format!("  {name} ends at {}{cause}, and lacks {} before that\n", tail.seq_num, count(*lost, "record"))
+            }
+        }
     });
     let all = count(streams.len() as u64, "stream");
     format!("the class has a new journal with {all}; what was acknowledged beyond their ends is lost\n")

@@ -59,7 +59,7 @@ impl Room {
         for chunk in chunks {
             results.push(chunk.await.unwrap_or_else(|error| Err(error.to_string())));
         }
-        let all = results[0].clone().map(|_| results.into_iter().map_while(Result::ok).collect());
+        let all = Stored::completed_prefix(results);
         // Otherwise a thread has panicked with it, and it has failed.
         if let Some(order) = Arc::into_inner(order) {
             order.done(TierDone::Stored(group, all));

@@ -163,9 +163,8 @@ impl World {
                 Event::Tier(TierDone::Merged(Err(SLOW_DOWN.into())))
             }
             Work::Tier(TierJob::Store(cut)) => {
-                if self.rng.percent(50) {
-                    // It is there, and nobody was told.
-                    drop(self.nodes[node].seats[at].store(&cut));
+                if cut.lent.is_none() {
+                    self.nodes[node].seats[at].disk.store_some(&cut, &mut self.rng);
                 }
                 Event::Tier(TierDone::Stored(cut.group, Err(SLOW_DOWN.into())))
             }

@@ -58,7 +58,16 @@ impl Shard {
             let is_sure = group.lead.is_some() && group.applied_term == group.replica.term() && group.is_exact();
             is_sure && group.applied_index > index && now.mono_us >= at_us
         };
-        let Some((at, group)) = self.state.groups.iter().enumerate().find(is_due) else { return };
+        // The group that has waited longest goes first, so that busy groups cannot starve the others.
+        let due_us = |(at, _): &(usize, _)| catalogs.last.get(at).map(|(_, at_us)| *at_us);
+        let groups = || self.state.groups.iter().enumerate();
+        let Some((at, group)) = groups().filter(is_due).min_by_key(due_us) else {
+            // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
+            if groups().any(|(at, group)| group.lead.is_some() && !catalogs.last.contains_key(&at)) {
+                catalogs.at_us = now.mono_us + FIRST_US;
+            }
+            return;
+        };
         let (term, index) = (group.replica.term(), group.applied_index);
         let mut chunks = ChunkListEncoder::default();
         chunks.push(group.id, group.agreed.tiered.up_to, group.agreed.tiered.chunks.snapshot());
@@ -83,7 +92,7 @@ impl Shard {
         bytes.extend_from_slice(&chunks);
         self.work.add((processed_bytes / BYTES) as u64);
         if next.is_none() {
-            bytes.extend_from_slice(&catalog::end(group, writing.index));
+            bytes.extend_from_slice(&catalog::end(group, writing.index, self.config.segment_bytes));
         }
         writing.bytes += bytes.len() as u64;
         effects.push(Effect::Tier(TierJob::Catalog(CatalogPart {
@@ -115,6 +124,8 @@ impl Shard {
 
 /// How often somebody looks whether there is news.
 const LOOK_US: u64 = 1_000_000;
+/// The polling interval while a group that is led here has no catalog from this process.
+const FIRST_US: u64 = 50_000;
 /// Between the catalogs of two groups.
 const NEXT_US: u64 = 10_000;
 /// Of each group no more than this is written.

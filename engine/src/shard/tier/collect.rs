@@ -16,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::mutation::planted;
 use model::{GroupId, StreamId};
+use tiering::lineage::awaits_confirmation;
 use tiering::{Change, Chunk, ChunkId, Slice};
 
-use crate::event::{Effect, Effects, Looked, Now, TierJob};
+use crate::event::{Effect, Effects, Listing, Looked, Now, TierJob};
 use crate::shard::group::Group;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
@@ -219,9 +220,12 @@ impl Shard {
     }
 
     /// These objects of a group are in the bucket.
-    pub(super) fn listed(&mut self, now: Now, result: Result<Vec<ChunkId>, String>, effects: &mut Effects) {
+    pub(super) fn listed(&mut self, now: Now, result: Result<Listing, String>, effects: &mut Effects) {
         let Some(Asked { at, term, what: What::Objects }) = self.asked_of_garbage(now) else { return };
-        let Ok(strays) = result else { return };
+        let Ok(Listing { chunks: mut strays, confirmed_term }) = result else { return };
+        // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
+        let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
+        strays.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
         // Some may have what streams of whoever led before were answered for, and the tier does not have otherwise yet.
         let Group { lead, agreed, .. } = &self.state.groups[at];
         let has_all = lead.as_ref().is_some_and(|lead| lead.seen.from() <= agreed.tiered.up_to);

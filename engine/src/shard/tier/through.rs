@@ -5,7 +5,7 @@
 //! applied, as anywhere -> its frame and its answer gather -> one object for many of them -> it is there -> answers, in order
 //!   -> the tier has all of their segment -> the object is deleted
 //! ```
-//! No record goes there before all that came before it in its stream: whoever makes streams again may take what is missing for trimmed. So there is one
+//! No record goes there before all that came before it in its stream: a restore ends a stream at the first gap. So there is one
 //! object under way, and the first append to a stream that was there when this node began to lead waits until the tier has the log of that time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -284,6 +284,13 @@ impl Shard {
 
     /// The same of another operation: the tier hears of what it has changed.
     pub(crate) fn gather_change(&mut self, (at, index): (usize, u64), op: &ControlOp) -> Hears {
+        if let ControlOp::TrimStream { id, .. } = op
+            && let Some((class, _)) = self.state.groups[at].lead.as_ref().and_then(|lead| lead.seen.streams.get(id))
+        {
+            // Records that expire before they are uploaded leave a gap. The next note must record the trim, or a
+            // restore would end the stream there.
+            self.tier.answers.flows.entry((at, *class)).or_default().gathered.streams.insert(*id);
+        }
         let (creates, configures) =
             (matches!(op, ControlOp::CreateStream { .. }), matches!(op, ControlOp::ConfigureStream { .. }));
         let is_told = creates || configures || matches!(op, ControlOp::DeleteStream { .. });
@@ -456,7 +463,7 @@ impl Shard {
         }
         pieces.push(PieceKind::Basins, basins_payload((0, 0), basins.values()));
         let begin = catalog::begin(self.config.routes.data_groups().len());
-        let end = catalog::end(group.id, group.applied_index);
+        let end = catalog::end(group.id, group.applied_index, self.config.segment_bytes);
         let bytes = [begin, pieces.finish().to_vec(), end.to_vec()].concat();
         Note { index: group.applied_index, bytes: bytes.into() }
     }

@@ -1,0 +1,74 @@
+//! The report of `millrace restore`: the recovery point, and the records that each stream lacks.
+
+use std::time::{Duration, SystemTime};
+
+use api::json::rfc3339;
+use engine::driver::count;
+use engine::shard::RestoredStream;
+
+/// Prints the time up to which records and metadata are restored. `catalog_ages` starts with the metadata group.
+pub(super) fn print_recovery_point(streams: &[RestoredStream], catalog_ages: &[Option<Duration>]) {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let written_at = |age: Option<Duration>| {
+        age.map_or_else(|| "unknown".to_owned(), |age| rfc3339(now.saturating_sub(age).as_secs() * 1000))
+    };
+    let newest_s = streams.iter().map(|stream| stream.arrived_s).max().filter(|seconds| *seconds > 0);
+    let newest = newest_s.map_or_else(|| "none".to_owned(), |seconds| rfc3339(u64::from(seconds) * 1000));
+    println!(
+        "recovery point: newest record {newest}, newest stream catalog {}, basins and access tokens {}",
+        written_at(catalog_ages.iter().skip(1).flatten().min().copied()),
+        written_at(catalog_ages.first().copied().flatten())
+    );
+    println!(
+        "warning: access tokens that were revoked after the recovery point are valid again; repeat recent revocations"
+    );
+}
+
+/// Prints how many records are missing and why. With `names_streams`, also prints a line for each affected stream.
+pub(super) fn print_streams(streams: &[RestoredStream], names_streams: bool) {
+    let short: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.was).collect();
+    let lost: u64 = short.iter().map(|stream| stream.was - stream.tail.seq_num).sum();
+    if short.is_empty() {
+        println!("every stream reaches at least the tail that its catalog records");
+    } else {
+        println!(
+            "{} had not reached the tier: they are missing at the end of {}",
+            count(lost, "record"),
+            count(short.len() as u64, "stream")
+        );
+    }
+    let absent: u64 = streams.iter().map(|stream| stream.absent).sum();
+    if absent > 0 {
+        let of = streams.iter().filter(|stream| stream.absent > 0).count();
+        println!(
+            "{} has nothing there, of up to {}: they had expired, or had not reached the tier",
+            count(of as u64, "stream"),
+            count(absent, "record")
+        );
+    }
+    let damaged: Vec<_> = streams.iter().filter(|stream| stream.lost > 0).collect();
+    if !damaged.is_empty() {
+        let lost: u64 = damaged.iter().map(|stream| stream.lost).sum();
+        println!(
+            "{} of {} are LOST with objects that are missing or damaged: reading them fails",
+            count(lost, "record"),
+            count(damaged.len() as u64, "stream")
+        );
+    }
+    for stream in damaged.iter().filter(|_| names_streams) {
+        println!("  {} lacks {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
+    }
+    for stream in short.iter().filter(|_| names_streams) {
+        println!("  {} ends at {} and had come to {}", stream.name, stream.tail.seq_num, stream.was);
+    }
+    let unfinished: Vec<_> = streams.iter().filter_map(|stream| Some((stream, stream.abandoned_end?))).collect();
+    if !unfinished.is_empty() {
+        println!(
+            "an unfinished upload ends {}: later records in the tier follow a gap and are not restored",
+            count(unfinished.len() as u64, "stream")
+        );
+    }
+    for (stream, end) in unfinished.iter().filter(|_| names_streams) {
+        println!("  {} ends at {}; the unfinished upload reaches {end}", stream.name, stream.tail.seq_num);
+    }
+}

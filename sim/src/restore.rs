@@ -1,0 +1,318 @@
+//! The restore scenario: concurrent uploads, crashes between them, incomplete listings and repeated restores.
+//!
+//! One shard receives appends and trims while its chunks reach the bucket in any order. Each round ends with a crash.
+//! The node then restarts from its disk, or loses the disk and is restored by the real inventory and restore code.
+//! The scenario continues on the restored node, so later rounds meet the leftovers of earlier ones. The rules:
+//!
+//! - Every untrimmed record in a chunk that the newest catalog lists is restored.
+//! - Every restored record is the one that was last acknowledged at its sequence number.
+//! - A loss is reported if and only if a catalog or a listed chunk was removed from the bucket.
+//! - A restored node deletes nothing that it did not adopt until the restore is confirmed.
+
+mod node;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::process::ExitCode;
+use std::sync::Mutex;
+
+use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, Target};
+use engine::format::catalog;
+use engine::shard::{ShardConfig, TieredGroup, noted_basins, restore};
+use model::claim::Ticket;
+use model::config::BasinConfig;
+use model::placement::Placement;
+use model::stored::StoredRecords;
+use model::{BasinId, BasinName, Failure, GroupId, Routes, Slot, StreamId, StreamName};
+use tiering::{at_once, inventory};
+
+use self::node::Node;
+use crate::bucket::{Bucket, View};
+use crate::cluster::{SEGMENT_BYTES, Seeds, small_shard};
+use crate::disk::Disk;
+use crate::payload::{self, Attempt, Part};
+use crate::rng::Rng;
+use crate::run::catch;
+
+/// The result of one seed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Outcome {
+    pub(crate) simulated_us: u64,
+    /// The rule that was violated, if any.
+    pub(crate) violation: Option<String>,
+    counts: Counts,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Counts {
+    restores: u64,
+    /// Streams that a restore ended at a gap.
+    unfinished: u64,
+    /// Restores from a bucket that had lost objects.
+    losses: u64,
+    /// Restored records that were compared with the model.
+    records: u64,
+}
+
+/// The acknowledged contents of a stream.
+#[derive(Debug, Clone, Default)]
+struct StreamModel {
+    id: Option<StreamId>,
+    /// The append that wrote each record, or `None` for a trim command.
+    records: BTreeMap<u64, Option<Attempt>>,
+    trim_point: u64,
+}
+
+struct Scenario {
+    rng: Rng,
+    node: Node,
+    streams: Vec<StreamModel>,
+    last_attempt: Attempt,
+    counts: Counts,
+}
+
+/// Runs one seed. Call [`crate::run::catch_panics`] first.
+pub(crate) fn run(seed: u64, minutes: u64) -> Outcome {
+    let (mut simulated_us, mut counts) = (0, Counts::default());
+    let violation = catch(|| {
+        let mut scenario = Scenario::new(seed)?;
+        while simulated_us < minutes * 60_000_000 {
+            let result = scenario.run_round();
+            (simulated_us, counts) = (scenario.node.now_us, scenario.counts);
+            result?;
+        }
+        Ok(())
+    });
+    Outcome { simulated_us, violation: violation.err(), counts }
+}
+
+/// Runs many seeds and prints a summary. Each thread calls `begin` first. The scenario writes no trace.
+pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
+    let (outcomes, minutes) = (Mutex::new(Vec::new()), all.minutes);
+    let code = all.each(trace, begin, |seed, _| {
+        let outcome = run(seed, minutes);
+        let differs = || (all.twice && run(seed, minutes) != outcome).then(|| "two runs differ".to_owned());
+        let violation = outcome.violation.clone().or_else(differs);
+        if let Some(what) = &violation {
+            println!("seed {seed} of restore, after {} ms: BROKEN RULE\n  {what}", outcome.simulated_us / 1000);
+            println!("\nto reproduce:\n  millrace sim --restore --seed {seed} --minutes {minutes}\n");
+        }
+        outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
+        violation.is_none()
+    });
+    let counts = outcomes.into_inner().expect("the lock is not poisoned");
+    let sum = |field: fn(&Counts) -> u64| counts.iter().map(field).sum::<u64>();
+    println!(
+        "{} seeds: {} restores, {} with lost objects; {} streams ended at an unfinished upload; {} records checked",
+        counts.len(),
+        sum(|counts| counts.restores),
+        sum(|counts| counts.losses),
+        sum(|counts| counts.unfinished),
+        sum(|counts| counts.records)
+    );
+    code
+}
+
+impl Scenario {
+    fn new(seed: u64) -> Result<Self, String> {
+        let mut node = Node::start(config(), Disk::new(SEGMENT_BYTES), Bucket::default(), 0, seed)?;
+        node.request(Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None })?;
+        node.wait_for_catalogs()?;
+        let streams = vec![StreamModel::default(); STREAMS];
+        Ok(Self { rng: Rng::new(!seed), node, streams, last_attempt: 0, counts: Counts::default() })
+    }
+
+    fn run_round(&mut self) -> Result<(), String> {
+        // Garbage collection starts ten seconds after a start, so some rounds are longer than that.
+        let duration_us = self.rng.between(500_000, 6_000_000) + if self.rng.one_in(3) { 12_000_000 } else { 0 };
+        let end_us = self.node.now_us + duration_us;
+        while self.node.now_us < end_us {
+            self.append()?;
+            self.node.run_for(self.rng.after(duration_us / 50))?;
+            if self.rng.one_in(300) {
+                self.node.confirm_restore();
+            }
+        }
+        self.node.crash();
+        if self.rng.one_in(4) {
+            return self.node.restart();
+        }
+        if self.rng.one_in(3) {
+            self.restore_with_lost_objects()?;
+        }
+        self.restore_and_continue()
+    }
+
+    /// Appends to a stream. The first two streams fill several chunks per segment, and the last two are often trimmed.
+    fn append(&mut self) -> Result<(), String> {
+        let index = if self.rng.percent(60) { self.rng.at(2) } else { self.rng.at(STREAMS) };
+        let stream = &mut self.streams[index];
+        let tail = stream.records.last_key_value().map_or(0, |(seq_num, _)| seq_num + 1);
+        let is_trim = self.rng.one_in(if index >= STREAMS - 2 { 3 } else { 100 });
+        let bytes = if index < 2 { 20_000 + self.rng.at(20_000) } else { 16 + self.rng.at(100) };
+        let part = if is_trim { Part::Trim(tail) } else { Part::Data(bytes, None) };
+        self.last_attempt += 1;
+        let reply = self.node.request(Op::Append(Append {
+            target: target(index),
+            batch: payload::batch(self.last_attempt, &[part], None),
+            match_seq_num: None,
+            fencing_token: None,
+            create: Some(StreamSpec { config: std::sync::Arc::default(), cipher: None }),
+            session: None,
+            origin: None,
+        }))?;
+        // An append is rejected while the log is full.
+        if let Reply::Appended(appended) = reply {
+            stream.id = Some(appended.stream);
+            stream.records.insert(appended.start.seq_num, (!is_trim).then_some(self.last_attempt));
+            stream.trim_point = stream.trim_point.max(if is_trim { tail } else { 0 });
+        }
+        Ok(())
+    }
+
+    /// Restores from the intact bucket, possibly with incomplete listings, and continues on the restored node.
+    fn restore_and_continue(&mut self) -> Result<(), String> {
+        let bucket = self.node.bucket.clone();
+        let required = self.listed_records(&bucket)?;
+        let omissions = self.rng.one_in(3).then(|| self.rng.below(u64::MAX));
+        let (mut node, losses) = self.restore(bucket, omissions)?;
+        self.streams = self.check_records(&mut node, &required, false)?;
+        if let Some(loss) = losses.first() {
+            return Err(format!("restore reports a loss in an intact bucket: {loss}"));
+        }
+        // Until its first catalogs exist, the bucket does not record which unlisted chunks this restore found.
+        if omissions.is_some() || self.rng.percent(70) {
+            node.wait_for_catalogs()?;
+        }
+        self.node = node;
+        Ok(())
+    }
+
+    /// Restores from a copy of the bucket that has lost a listed chunk or the catalogs of a group.
+    fn restore_with_lost_objects(&mut self) -> Result<(), String> {
+        let mut bucket = self.node.bucket.clone();
+        let group = self.rng.pick(&GROUPS);
+        let listed = bucket.listed_chunks(group);
+        if listed.is_empty() || self.rng.one_in(3) {
+            bucket.delete_catalogs(group);
+        } else {
+            bucket.delete(group, &[self.rng.pick(&listed).id]);
+        }
+        let required = self.listed_records(&bucket)?;
+        let (mut node, losses) = self.restore(bucket, None)?;
+        self.counts.losses += 1;
+        if losses.is_empty() {
+            return Err(format!("restore does not report that group {} has lost an object", group.0));
+        }
+        self.check_records(&mut node, &required, true)?;
+        node.run_for(15_000_000)
+    }
+
+    /// Returns the restored node and the losses that the restore reported.
+    fn restore(&mut self, bucket: Bucket, omissions: Option<u64>) -> Result<(Node, Vec<String>), String> {
+        let groups = at_once(inventory::load(&View { bucket: &bucket, omissions }, catalog::summarize));
+        let groups = groups.map_err(|failure| failure.to_string())?;
+        let losses = groups.iter().flat_map(TieredGroup::losses).collect();
+        let basins = noted_basins(&groups)?;
+        let (log, streams) = restore(&config(), groups, &basins, 0)?;
+        self.counts.restores += 1;
+        self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
+        let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
+        let mut node = Node::start(config(), disk, bucket, self.node.now_us, self.rng.below(u64::MAX))?;
+        // Skipped sequence numbers look like a loss to a second restore until the skip has been uploaded.
+        for stream in streams.iter().filter(|stream| stream.abandoned_end.is_some()) {
+            let target = (0..STREAMS).map(target).find(|target| target.stream.as_str() == stream.name);
+            let tail = node.request(Op::CheckTail { target: target.expect("the stream is known"), create: None })?;
+            if matches!(tail, Reply::Tail(tail) if tail.seq_num > stream.tail.seq_num) {
+                node.wait_for_uploads()?;
+            }
+        }
+        Ok((node, losses))
+    }
+
+    /// Returns, for each stream, the untrimmed sequence numbers in existing chunks that the newest catalog lists.
+    fn listed_records(&self, bucket: &Bucket) -> Result<Vec<Vec<u64>>, String> {
+        let mut required = vec![Vec::new(); STREAMS];
+        for group in GROUPS {
+            for chunk in bucket.listed_chunks(group).iter().filter(|chunk| bucket.chunks.has(group, chunk.id)) {
+                for row in bucket.chunks.rows_of((group, chunk)).map_err(|failure| failure.to_string())? {
+                    let is_owner =
+                        |at: &usize| target(*at).group == group && self.streams[*at].id == Some(row.key.stream);
+                    let Some(index) = (0..STREAMS).find(is_owner) else { continue };
+                    let stream = &self.streams[index];
+                    let seq_nums = stream.records.range(row.key.first_seq_num..row.end_seq_num).map(|(at, _)| *at);
+                    required[index].extend(seq_nums.filter(|seq_num| *seq_num >= stream.trim_point));
+                }
+            }
+        }
+        Ok(required)
+    }
+
+    /// Compares every stream of a restored node with the model, and returns the model of the restored history.
+    fn check_records(
+        &mut self,
+        node: &mut Node,
+        required: &[Vec<u64>],
+        has_losses: bool,
+    ) -> Result<Vec<StreamModel>, String> {
+        let mut restored = Vec::new();
+        for (index, (model, required)) in self.streams.iter().zip(required).enumerate() {
+            let mut found = read_stream(node, index, has_losses)?;
+            if let Some(seq_num) = required.iter().find(|seq_num| !found.records.contains_key(seq_num)) {
+                return Err(format!("record {seq_num} of s{index} is listed in a catalog but was not restored"));
+            }
+            // A trim that was not restored also brings back records that an earlier restore did not show.
+            let mut untrimmed = found.records.range(model.trim_point..);
+            if let Some((seq_num, _)) = untrimmed.find(|(at, record)| model.records.get(at) != Some(record)) {
+                return Err(format!("restored record {seq_num} of s{index} is not the acknowledged one"));
+            }
+            self.counts.records += found.records.len() as u64;
+            found.trim_point = found.records.first_key_value().map_or(found.trim_point, |(seq_num, _)| *seq_num);
+            restored.push(found);
+        }
+        Ok(restored)
+    }
+}
+
+/// Reads a whole stream. Unreadable records are skipped if `has_losses`, and are a violation otherwise.
+fn read_stream(node: &mut Node, index: usize, has_losses: bool) -> Result<StreamModel, String> {
+    let (mut found, mut next) = (StreamModel::default(), 0);
+    let Reply::Tail(tail) = node.request(Op::CheckTail { target: target(index), create: None })? else {
+        return Ok(found);
+    };
+    while next < tail.seq_num {
+        let (start, limits) = (ReadStart::SeqNum(next), ReadLimits { batches: 16, ..ReadLimits::default() });
+        let read =
+            Read { target: target(index), create: None, start, clamp: true, may_follow: true, goes_on: false, limits };
+        let reply = node.request(Op::Read(read))?;
+        if has_losses && matches!(reply, Reply::Failed(Failure::Corrupt(_))) {
+            next += 1;
+            continue;
+        }
+        let Reply::Read(read) = reply else { return Err(format!("reading s{index} at {next} fails: {reply:?}")) };
+        for record in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
+            let record = record.map_err(|error| format!("s{index}: {error:?}"))?;
+            found.records.insert(record.position.seq_num, payload::whose(&record, None).map(|(attempt, _)| attempt));
+        }
+        (found.id, next) = (Some(read.stream), read.next_seq_num.max(next + 1));
+    }
+    Ok(found)
+}
+
+fn config() -> ShardConfig {
+    let routes = Routes::of_one_node(Placement { groups_count: 2, shards_count: 1 });
+    ShardConfig { tier_flush_us: 2_000_000, has_express: false, ..small_shard(routes, true) }
+}
+
+fn basin() -> BasinName {
+    BasinName::try_from("restore-basin").expect("the name is valid")
+}
+
+fn target(index: usize) -> Target {
+    let (basin, stream) = (basin(), StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid"));
+    let group = config().routes.group(Slot::of(&basin, &stream));
+    Target { group, basin_id: BasinId(1), basin, stream, incarnation: None, ticket: Ticket::default() }
+}
+
+const GROUPS: [GroupId; 3] = [GroupId::METADATA, GroupId(1), GroupId(2)];
+const STREAMS: usize = 7;

@@ -1,0 +1,258 @@
+//! The node of the restore scenario: one real shard whose chunk uploads complete independently of each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::event::{Cut, Effect, Effects, Event, Now, Op, Reply, ReplyTo, Request, Stored, TierDone, TierJob};
+use engine::shard::{Shard, ShardConfig};
+use model::GroupId;
+use tiering::lineage::restores_between;
+use tiering::{ChunkId, Compression, Packing, name};
+
+use crate::bucket::{Bucket, SLOW_DOWN};
+use crate::disk::{Disk, Work, WorkId};
+use crate::rng::Rng;
+
+/// A shard with its disk, its bucket and its clock.
+pub(super) struct Node {
+    pub(super) now_us: u64,
+    pub(super) bucket: Bucket,
+    config: ShardConfig,
+    shard: Shard,
+    disk: Disk,
+    rng: Rng,
+    /// Pending steps by time and sequence number.
+    queue: BTreeMap<(u64, u64), Step>,
+    last_id: u64,
+    timer_us: Option<u64>,
+    /// The result of each upload in the current job of a group, or `None` while it is in flight.
+    uploads: BTreeMap<GroupId, Vec<Option<Result<Stored, String>>>>,
+    reply: Option<Reply>,
+    /// The current term of each group, once the node has started a catalog for it.
+    terms: BTreeMap<GroupId, u64>,
+    /// Chunks that must not be deleted.
+    protected: BTreeSet<(GroupId, ChunkId)>,
+}
+
+enum Step {
+    Deliver(Box<Event>),
+    Timer,
+    FinishWork(WorkId),
+    FinishUpload(Upload),
+}
+
+struct Upload {
+    group: GroupId,
+    /// The position of the chunk in its job.
+    position: usize,
+    stored: Stored,
+    object: Vec<u8>,
+}
+
+impl Node {
+    /// Recovers a shard from `disk` and starts it. Chunks that it does not list are protected from deletion.
+    pub(super) fn start(
+        config: ShardConfig,
+        mut disk: Disk,
+        bucket: Bucket,
+        now_us: u64,
+        seed: u64,
+    ) -> Result<Self, String> {
+        let (shard, recovered) = Shard::recover(config.clone(), &disk).map_err(|error| error.text)?;
+        disk.keep_tables(recovered.relist, &recovered.tables);
+        let mut node = Self {
+            now_us: now_us + 1_000_000,
+            bucket,
+            config,
+            shard,
+            disk,
+            rng: Rng::new(seed),
+            queue: BTreeMap::new(),
+            last_id: 0,
+            timer_us: None,
+            uploads: BTreeMap::new(),
+            reply: None,
+            terms: BTreeMap::new(),
+            protected: BTreeSet::new(),
+        };
+        let (now, mut effects) = (node.now(), Effects::default());
+        node.shard.start(now, &mut effects);
+        effects.drain().try_for_each(|effect| node.execute(effect))?;
+        let is_adopted = |group, id| node.disk.known.of(group).iter().any(|chunk| chunk.id == id);
+        let all = node.bucket.chunks.objects().map(|(group, id, _)| (group, id));
+        node.protected = all.filter(|(group, id)| !is_adopted(*group, *id)).collect();
+        node.run_for(10_000)?;
+        Ok(node)
+    }
+
+    /// Kills the process. Each upload in flight may still reach the bucket.
+    pub(super) fn crash(&mut self) {
+        for step in std::mem::take(&mut self.queue).into_values() {
+            if let Step::FinishUpload(upload) = step
+                && self.rng.percent(40)
+            {
+                self.put(upload);
+            }
+        }
+        self.disk.abandon_work();
+    }
+
+    /// Starts the process again from its disk after a crash.
+    pub(super) fn restart(&mut self) -> Result<(), String> {
+        let (disk, bucket) = (std::mem::take(&mut self.disk), std::mem::take(&mut self.bucket));
+        let node = Self::start(self.config.clone(), disk, bucket, self.now_us, self.rng.below(u64::MAX))?;
+        *self = Self { protected: std::mem::take(&mut self.protected), ..node };
+        Ok(())
+    }
+
+    /// Confirms the restore as `millrace tier confirm-restore` does.
+    pub(super) fn confirm_restore(&mut self) {
+        for group in super::GROUPS {
+            let term = self.bucket.catalog_term(group);
+            self.bucket.confirmed_terms.insert(group, term);
+            self.protected.retain(|(of, id)| *of != group || restores_between(id.term, term) == 0);
+        }
+    }
+
+    /// Runs until this process has written a catalog for every group.
+    pub(super) fn wait_for_catalogs(&mut self) -> Result<(), String> {
+        for _ in 0..600 {
+            if super::GROUPS.iter().all(|group| self.terms.get(group) == Some(&self.bucket.catalog_term(*group))) {
+                return Ok(());
+            }
+            self.run_for(100_000)?;
+        }
+        Err("a group has no catalog after a minute".to_owned())
+    }
+
+    /// Runs until the current segment has been uploaded.
+    pub(super) fn wait_for_uploads(&mut self) -> Result<(), String> {
+        self.run_for(self.config.tier_flush_us)?;
+        for _ in 0..600 {
+            self.run_for(100_000)?;
+            if self.shard.stats().tier_waiting_bytes == 0 {
+                return Ok(());
+            }
+        }
+        Err(format!("uploads are incomplete after a minute: {}", self.shard.doing()))
+    }
+
+    /// Sends a request and runs until its response arrives.
+    pub(super) fn request(&mut self, op: Op) -> Result<Reply, String> {
+        self.last_id += 1;
+        let reply_to = ReplyTo { front: 0, token: self.last_id };
+        self.step(Event::Request(Request { reply_to, arrived_us: self.now_us, through: None, op }))?;
+        for _ in 0..60_000 {
+            if let Some(reply) = self.reply.take() {
+                return Ok(reply);
+            }
+            self.run_for(1000)?;
+        }
+        Err(format!("a request has no response after a minute: {}", self.shard.doing()))
+    }
+
+    /// Advances the clock and performs the steps that become due.
+    pub(super) fn run_for(&mut self, duration_us: u64) -> Result<(), String> {
+        let end_us = self.now_us + duration_us;
+        while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= end_us) {
+            let ((at_us, _), step) = first.remove_entry();
+            self.now_us = at_us;
+            let event = match step {
+                Step::Deliver(event) => Some(*event),
+                Step::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
+                Step::FinishWork(id) => self.disk.finish(id).and_then(|it| self.disk.told(it, &mut self.bucket, None)),
+                Step::FinishUpload(upload) => self.finish_upload(upload),
+            };
+            event.map_or(Ok(()), |event| self.step(event))?;
+        }
+        self.now_us = end_us;
+        Ok(())
+    }
+
+    const fn now(&self) -> Now {
+        Now { mono_us: self.now_us, wall_ms: EPOCH_MS + self.now_us / 1000 }
+    }
+
+    fn step(&mut self, event: Event) -> Result<(), String> {
+        let (now, mut effects) = (self.now(), Effects::default());
+        self.shard.step(now, event, &mut effects);
+        self.shard.step(now, Event::BurstEnd, &mut effects);
+        self.shard.check();
+        effects.drain().try_for_each(|effect| self.execute(effect))
+    }
+
+    fn schedule(&mut self, delay_us: u64, step: Step) {
+        self.last_id += 1;
+        self.queue.insert((self.now_us + delay_us, self.last_id), step);
+    }
+
+    fn execute(&mut self, effect: Effect) -> Result<(), String> {
+        match Work::of(effect) {
+            Ok(Work::Tier(TierJob::Know(group, change))) => self.disk.known.apply(group, change),
+            Ok(Work::Tier(TierJob::Store(cut))) => self.start_uploads(&cut)?,
+            Ok(work) => self.start_work(work)?,
+            Err(Effect::Reply { reply, .. }) => self.reply = Some(reply),
+            Err(Effect::Pause) => self.schedule(10, Step::Deliver(Box::new(Event::Resumed))),
+            Err(Effect::SetTimer { at_us }) => {
+                self.timer_us = Some(at_us);
+                self.schedule(at_us.saturating_sub(self.now_us), Step::Timer);
+            }
+            Err(Effect::SendGroup { to, message }) => {
+                self.schedule(10, Step::Deliver(Box::new(Event::Group { to, message })));
+            }
+            // The scenario has no workers and no peers.
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    fn start_work(&mut self, work: Work) -> Result<(), String> {
+        let mut delay_us = 100;
+        if let Work::Tier(TierJob::Catalog(part)) = &work {
+            self.terms.insert(part.group, part.term);
+            delay_us = self.rng.after(200_000);
+        }
+        if let Work::Tier(TierJob::Delete(group, ids)) = &work
+            && let Some(id) = ids.iter().find(|id| self.protected.contains(&(*group, **id)))
+        {
+            return Err(format!("{} was not adopted and is deleted without confirmation", name(*group, *id)));
+        }
+        let id = self.disk.begin(work);
+        self.schedule(delay_us, Step::FinishWork(id));
+        Ok(())
+    }
+
+    fn start_uploads(&mut self, first: &Cut) -> Result<(), String> {
+        let chunks = self.disk.cut_all(first, PACKING)?;
+        self.uploads.insert(first.group, vec![None; chunks.len()]);
+        for (position, (stored, object)) in chunks.into_iter().enumerate() {
+            let mean_us = if self.rng.one_in(8) { 3_000_000 } else { 200_000 };
+            let delay_us = self.rng.after(mean_us);
+            self.schedule(delay_us, Step::FinishUpload(Upload { group: first.group, position, stored, object }));
+        }
+        Ok(())
+    }
+
+    /// Completes or fails one upload. Returns the result of its job if it was the last one.
+    fn finish_upload(&mut self, upload: Upload) -> Option<Event> {
+        let (group, position) = (upload.group, upload.position);
+        let result = if self.rng.one_in(12) { Err(SLOW_DOWN.to_owned()) } else { Ok(upload.stored) };
+        // A request that fails may still have created the object.
+        if result.is_ok() || self.rng.one_in(3) {
+            self.put(upload);
+        }
+        let results = self.uploads.get_mut(&group).expect("the job is in progress");
+        results[position] = Some(result);
+        let results = results.iter().cloned().collect::<Option<_>>()?;
+        Some(Event::Tier(TierDone::Stored(group, Stored::completed_prefix(results))))
+    }
+
+    fn put(&mut self, Upload { group, stored, object, .. }: Upload) {
+        if let Some(chunk) = stored.chunk {
+            self.bucket.chunks.put(group, chunk.id, object);
+        }
+    }
+}
+
+/// Chunks are small, so that one stream fills several of them in each segment.
+const PACKING: Packing = Packing { chunk_bytes: 16 << 10, compression: Compression::None };
+const EPOCH_MS: u64 = 1_700_000_000_000;

@@ -1,0 +1,329 @@
+"""Restore after unfinished uploads, incomplete listings and lost objects."""
+
+import base64
+import os
+import random
+import re
+import shutil
+import subprocess
+import threading
+import time
+
+import pytest
+
+import raw_http
+from fake_s3 import Bucket
+from millrace_process import Millrace, binary, wait_until
+
+EXIT_SETTINGS, EXIT_DAMAGED = 2, 65
+GROUPS_COUNT = 1 + 8
+ARGUMENTS = [
+    *("--shards", "1", "--segment-bytes", "32MiB", "--log-bytes-max", "256MiB", "--tier", Bucket.URL),
+    *("--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"),
+]
+PROTOBUF = {"content-type": "application/protobuf", "accept": "application/protobuf"}
+PADDING = bytes(500_000)
+
+
+class Lab:
+    """A bucket, and the servers and commands that use it."""
+
+    def __init__(self, folder, driver, endpoint):
+        self.folder, self.driver, self.endpoint, self.bucket = folder, driver, endpoint, endpoint.bucket
+
+    def server(self, name, *arguments):
+        server = Millrace(self.folder / name, self.driver, [*ARGUMENTS, *arguments])
+        server.environment = self.endpoint.environment
+        return server
+
+    def run(self, *arguments):
+        environment = os.environ | self.endpoint.environment
+        command = [binary(), *map(str, arguments)]
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+
+    def restore(self, name, *arguments):
+        options = ["--force", "--streams", "--shards", "1"]
+        return self.run("restore", "--from", Bucket.URL, "--data", self.folder / name, *options, *arguments)
+
+    def newest_catalogs(self):
+        """Returns the key of the newest catalog of each group, by the group's folder name."""
+        matches = (re.fullmatch(r"tier/catalog/(\w+)/(\w+)-(\w+)", key) for key in self.bucket.keys("catalog/"))
+        return {match[1]: match[0] for match in sorted(filter(None, matches), key=lambda match: match.group(3, 2))}
+
+    def listed_chunks(self):
+        """Returns the keys of the chunks that the newest catalogs list (docs/format.md)."""
+        keys = set()
+        for group, key in self.newest_catalogs().items():
+            catalog, offset = self.bucket.objects[key][0], 12
+            while offset < len(catalog):
+                kind, size = catalog[offset], little_endian(catalog, offset + 1, 4)
+                for at in range(offset + 25, offset + 9 + size, 36) if kind == 10 else ():
+                    term, number = little_endian(catalog, at, 8), little_endian(catalog, at + 8, 4)
+                    keys.add(f"tier/{group}/{term:016x}-{number:08x}.chunk")
+                offset += 9 + size
+        return keys
+
+    def wait_for_upload(self, server):
+        """Waits until the catalogs list everything that the server has acknowledged."""
+
+        def is_uploaded():
+            chunks = set(self.bucket.keys(".chunk"))
+            is_idle = server.metric("millrace_shard_tier_waiting_bytes") == 0
+            return is_idle and chunks and chunks <= self.listed_chunks() and len(self.newest_catalogs()) >= GROUPS_COUNT
+
+        wait_until(is_uploaded, "the catalogs list every chunk", seconds=60)
+
+
+@pytest.fixture
+def lab(tmp_path, driver):
+    with Bucket().endpoint() as endpoint:
+        yield Lab(tmp_path, driver, endpoint)
+
+
+@pytest.fixture
+def streams(lab):
+    """Sixteen streams with one record each, of a server that has been lost."""
+    with lab.server("lost") as server:
+        basin = raw_http.Account(server.target).create_basin()
+        created = [basin.create_stream(name=f"stream-{number}") for number in range(16)]
+        for stream in created:
+            assert stream.append("kept").status == 200
+        wait_until(lambda: uploaded_streams_count(lab) == 16, "every record is in a listed chunk", seconds=60)
+        lab.wait_for_upload(server)
+        wait_until(lambda: any(basin.name.encode() in body for body in metadata_catalogs(lab)), "the basin's catalog")
+        server.kill()
+    return created
+
+
+def little_endian(data, offset, size):
+    return int.from_bytes(data[offset : offset + size], "little")
+
+
+def uploaded_streams_count(lab):
+    return sum(lab.bucket.objects[key][0].count(b"kept") for key in lab.listed_chunks())
+
+
+def metadata_catalogs(lab):
+    return [lab.bucket.objects.get(key, (b"",))[0] for key in lab.bucket.keys("catalog/00000000/")]
+
+
+def on(server, stream):
+    return raw_http.Basin(server.target, stream.basin.name).stream(stream.name)
+
+
+def body_of(stream, seq_num, generation):
+    return f"<{stream.name} {seq_num} {generation}>".encode() + PADDING
+
+
+def append(stream, seq_num, generation=0):
+    record = raw_http.Encoded(raw_http.append_record(body_of(stream, seq_num, generation)))
+    body = raw_http.append_input([record], match_seq_num=seq_num)
+    return stream.send("POST", "/records", headers=PROTOBUF, body=body).status == 200
+
+
+def assert_records(stream, generations, start=0):
+    """Checks that the stream has exactly one record for each entry of `generations`, from `start` on."""
+    seq_num = start
+    while seq_num < len(generations):
+        answer = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num)
+        assert answer.status == 200 and answer.json()["records"], (seq_num, answer)
+        for record in answer.json()["records"]:
+            assert record["seq_num"] == seq_num
+            assert base64.b64decode(record["body"]) == body_of(stream, seq_num, generations[seq_num]), seq_num
+            seq_num += 1
+
+
+def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
+    held, released = [], threading.Event()
+
+    def hold_chunks_with_record_2(request):
+        if request.operation == "PUT" and b"<busy 2 0>" in request.body:
+            held.append(request.key)
+            released.wait()
+            return request.fail(403, "AccessDenied")
+        return False
+
+    with lab.server("lost") as server:
+        stream = raw_http.Account(server.target).create_basin().create_stream(name="busy")
+        assert append(stream, 0) and append(stream, 1)
+        wait_until(lambda: any(b"<busy 1 0>" in lab.bucket.objects[key][0] for key in lab.listed_chunks()), "history")
+        wait_until(lambda: any(stream.basin.name.encode() in body for body in metadata_catalogs(lab)), "the basin")
+    # Without a flush, the next upload starts when the segment is full and has several chunks.
+    lab.endpoint.intercept = hold_chunks_with_record_2
+    server.arguments[server.arguments.index("--tier-flush-secs") + 1] = "3600"
+    with server:
+        try:
+            assert all(append(on(server, stream), seq_num) for seq_num in range(2, 72))
+            wait_until(lambda: held and any(key > held[0] for key in lab.bucket.keys(".chunk")), "a later chunk", 60)
+            server.kill()
+        finally:
+            released.set()
+    restored = lab.restore("restored", "--no-verify")
+    assert restored.returncode == 0 and "busy ends at 2; the unfinished upload" in restored.stdout, restored
+    with lab.server("restored") as server:
+        assert on(server, stream).tail()["seq_num"] == 2
+        assert_records(on(server, stream), [0, 0])
+
+
+def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, streams):
+    for number, folder in enumerate(["catalog/", "catalog/00000001/", "owner/", "00000001/"]):
+        # The fault occurs once for each listing, so that the retry succeeds.
+        seen = set()
+
+        def truncate(request, keys):
+            is_first = request.key == f"tier/{folder}" and request.key not in seen
+            seen.add(request.key)
+            return (keys[:0], True) if is_first else (keys, False)
+
+        lab.endpoint.edit_listing = truncate
+        restored = lab.restore(f"retried-{number}")
+        assert restored.returncode == 0 and "16 streams" in restored.stdout, restored
+
+    lab.endpoint.edit_listing = lambda request, keys: (keys[:4], True) if len(keys) > 4 else (keys, False)
+    refused = lab.restore("refused")
+    assert refused.returncode == EXIT_DAMAGED and "truncated listing" in refused.stderr, refused
+    assert not (lab.folder / "refused").exists()
+
+    # These listings claim to be complete.
+    is_shortened = re.compile(r"tier/(catalog|\w{8})/").fullmatch
+    lab.endpoint.edit_listing = lambda request, keys: ([] if is_shortened(request.key) else keys, False)
+    for key in lab.bucket.keys():
+        lab.bucket.objects[key.rpartition("/")[0] + "/"] = b"", time.time()
+    restored = lab.restore("restored")
+    assert (restored.returncode, restored.stderr) == (0, "") and "16 streams" in restored.stdout, restored
+    assert re.search(r"recovery point: newest record 20\d\d-", restored.stdout) and "revoked" in restored.stdout
+    assert "segments of 32 MiB" in lab.run("inspect", lab.folder / "restored").stdout
+    with lab.server("restored") as server:
+        assert all(on(server, stream).read(seq_num=0).json()["records"][0]["body"] == "kept" for stream in streams)
+
+
+def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
+    intact, chunk = dict(lab.bucket.objects), min(lab.listed_chunks())
+    group = chunk.split("/")[1]
+    catalog = lab.newest_catalogs()[group]
+    damages = {
+        f"the catalog of group {int(group, 16)} is missing": {key: None for key in lab.bucket.keys(f"catalog/{group}/")},
+        chunk.removeprefix("tier/") + " is missing": {chunk: None},
+        catalog.removeprefix("tier/"): {catalog: (b"garbage", time.time())},
+    }
+    assert lab.run("tier", "verify", Bucket.URL).returncode == 0
+    for number, (message, changes) in enumerate(damages.items()):
+        lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
+        for result in (lab.restore(f"restored-{number}", "--no-verify"), lab.run("tier", "verify", Bucket.URL)):
+            assert result.returncode == EXIT_DAMAGED and message in result.stderr, result
+
+
+def test_a_tier_with_express_streams_needs_their_buckets(lab):
+    express = f"file:{lab.folder}/zone"
+    with lab.server("lost", "--tier-express", express) as server:
+        stream = raw_http.Account(server.target).create_basin().create_stream({"storage_class": "express"})
+        assert stream.append("kept").status == 200
+        wait_until(lambda: len(lab.newest_catalogs()) > GROUPS_COUNT, "every group has a catalog")
+    refused = lab.restore("restored")
+    assert refused.returncode == EXIT_SETTINGS and "--from-express" in refused.stderr, refused
+    assert lab.restore("restored", "--from-express", express).returncode == 0
+    assert "tier rebuild" in lab.restore("without", "--without-express").stdout
+
+
+@pytest.mark.full
+def test_a_restored_server_keeps_unadopted_objects_until_the_restore_is_confirmed(lab, streams):
+    group = min(lab.listed_chunks()).split("/")[1]
+    for key in lab.bucket.keys(f"catalog/{group}/"):
+        del lab.bucket.objects[key]
+    unadopted, catalogs = set(lab.bucket.keys(f"tier/{group}/")), set(lab.bucket.keys("catalog/"))
+    assert lab.restore("restored").returncode == EXIT_DAMAGED
+    assert lab.run("tier", "confirm-restore", Bucket.URL).returncode != 0, "no restored server has started yet"
+
+    def run_until_orphan_is_deleted(server, number):
+        """Plants an orphan of the restored server itself. Its deletion shows that garbage collection has run."""
+        wait_until(lambda: len(set(lab.newest_catalogs().values()) - catalogs) == GROUPS_COUNT, "new catalogs")
+        orphan = f"tier/{group}/{lab.newest_catalogs()[group].rpartition('-')[2]}-{number:08x}.chunk"
+        lab.bucket.objects[orphan] = b"orphan", 0
+        lab.bucket.objects.update({key: (lab.bucket.objects[key][0], 0) for key in unadopted})
+        wait_until(lambda: orphan not in lab.bucket.objects, "garbage collection", seconds=150)
+
+    with lab.server("restored") as server:
+        run_until_orphan_is_deleted(server, 0xFFFF0)
+        assert unadopted | catalogs <= set(lab.bucket.keys())
+        assert "confirm-restore" in lab.run("tier", "gc", "--dry-run", Bucket.URL).stdout
+        assert lab.run("tier", "confirm-restore", Bucket.URL).returncode == 0
+    with lab.server("restored") as server:
+        run_until_orphan_is_deleted(server, 0xFFFF1)
+        assert not unadopted & set(lab.bucket.keys())
+
+
+def load_until_killed(stream, generations, generation):
+    """Appends records until the server is gone. `generations` also gets the append that was in flight."""
+    try:
+        while True:
+            generations.append(generation)
+            while not append(stream, len(generations) - 1, generation):
+                time.sleep(0.05)
+    except (OSError, raw_http.http.client.HTTPException):
+        pass
+
+
+def listed_tails(lab):
+    """Returns, by stream name, the end of the records in listed chunks. Chunks are not compressed here."""
+    tails = {}
+    for key in lab.listed_chunks():
+        for name, seq_num in re.findall(rb"<(bulk-\d) (\d+) \d+>", lab.bucket.objects[key][0]):
+            tails[name.decode()] = max(tails.get(name.decode(), 0), int(seq_num) + 1)
+    return tails
+
+
+@pytest.mark.full
+@pytest.mark.timeout(0)
+def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab):
+    """`RESTORE_ROUNDS` sets the number of rounds. Each continues on the server that the previous one restored."""
+    rounds_count, rounds_per_bucket, unfinished_count = int(os.environ.get("RESTORE_ROUNDS", "3")), 3, 0
+    generator = random.Random()
+
+    def delay(request):
+        is_chunk = request.operation == "PUT" and request.key.endswith(".chunk")
+        time.sleep(generator.expovariate(1 / (0.4 if is_chunk else 0.01)))
+        return False
+
+    for number in range(rounds_count):
+        if number % rounds_per_bucket == 0:
+            # The bucket is in memory, so it is replaced regularly.
+            shutil.rmtree(lab.folder / "data", ignore_errors=True)
+            lab.bucket.objects.clear()
+            with lab.server("data") as server:
+                basin = raw_http.Account(server.target).create_basin()
+                histories = {basin.create_stream(name=f"bulk-{index}"): [] for index in range(2)}
+                wait_until(lambda: any(basin.name.encode() in body for body in metadata_catalogs(lab)), "the basin")
+        with lab.server("data") as server:
+            lab.endpoint.intercept, listed_before = delay, listed_tails(lab)
+            writers = [
+                threading.Thread(target=load_until_killed, args=(on(server, stream), generations, number))
+                for stream, generations in histories.items()
+            ]
+            for writer in writers:
+                writer.start()
+            try:
+                chunks_before = lab.listed_chunks()
+                wait_until(lambda: len(lab.listed_chunks() - chunks_before) >= 2, "new listed chunks", seconds=120)
+                time.sleep(generator.uniform(0, 1.5))
+            finally:
+                server.kill()
+                for writer in writers:
+                    writer.join()
+        listed = listed_tails(lab)
+        shutil.rmtree(lab.folder / "data")
+        restored = lab.restore("data")
+        assert restored.returncode == 0, (number, restored)
+        unfinished_count += "unfinished upload" in restored.stdout
+        lab.endpoint.intercept = lambda request: False
+        with lab.server("data") as server:
+            for stream, generations in histories.items():
+                tail = on(server, stream).tail()["seq_num"]
+                required = max(listed.get(stream.name, 0), listed_before.get(stream.name, 0))
+                assert required <= tail <= len(generations), (number, stream.name, restored.stdout)
+                del generations[tail:]
+                # A stream of which no record was uploaded starts at its tail.
+                if tail and not on(server, stream).read(seq_num=0, count=1).json().get("records"):
+                    assert required == 0, (number, stream.name, restored.stdout)
+                    generations[:] = [None] * tail
+                assert_records(on(server, stream), generations, start=generations.count(None))
+    print(f"{rounds_count} rounds, {unfinished_count} of them with an unfinished upload")

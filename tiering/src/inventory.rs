@@ -1,0 +1,241 @@
+//! The inventory of a tier: the catalogs and chunks from which a restore rebuilds each group.
+//!
+//! Listings are used to discover objects, never to prove that one is absent. Every catalog records the number of
+//! groups and names its chunks, so these are looked up by name even if a listing omits them.
+//!
+//! The functions here wait only for their [`Store`], so the simulator runs them unchanged.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::GroupId;
+use model::mutation::{Mutation, planted};
+use table::Row;
+
+use crate::chunk::{Chunk, ChunkId};
+use crate::find::{CATALOGS, Failure, name};
+use crate::lineage::{awaits_confirmation, restores_between};
+
+/// Read access to a tier. Every method fails if the bucket is unavailable.
+pub trait Store {
+    /// Lists the groups that have a catalog folder.
+    fn list_groups(&self) -> impl Future<Output = Result<Vec<GroupId>, Failure>>;
+    /// Lists the catalogs and the notes of a group, each newest first.
+    fn list_catalogs(&self, group: GroupId) -> impl Future<Output = Result<(Vec<Dated>, Vec<Dated>), Failure>>;
+    /// Lists the chunks of a group with their sizes in bytes.
+    fn list_chunks(&self, group: GroupId) -> impl Future<Output = Result<Vec<(ChunkId, u64)>, Failure>>;
+    /// Reads objects by name. Objects that do not exist are omitted from the result.
+    fn read(&self, names: Vec<String>) -> impl Future<Output = Result<Vec<(String, Bytes)>, Failure>>;
+    /// Reads the indexes of chunks. Chunks that are missing or corrupt are omitted from the result.
+    fn read_indexes(
+        &self,
+        group: GroupId,
+        chunks: Vec<(ChunkId, u64)>,
+    ) -> impl Future<Output = Result<Vec<(Chunk, Vec<Row>)>, Failure>>;
+}
+
+/// A catalog or a note, as a listing describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Dated {
+    /// The name of the object.
+    pub name: String,
+    /// The applied index of the group when the write started.
+    pub index: u64,
+    /// The term of the leader that wrote it.
+    pub term: u64,
+    /// The time since it was written.
+    pub age: Duration,
+}
+
+/// The header fields of a catalog or a note.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CatalogSummary {
+    /// The number of data groups.
+    pub groups_count: u32,
+    /// The segment size of the writer in bytes. Version 0.2.0 did not record it.
+    pub segment_bytes: Option<u64>,
+    /// The chunks that the catalog lists.
+    pub chunks: Vec<Chunk>,
+}
+
+/// Decodes a catalog or a note, or returns `None` if it is corrupt. The engine owns the format.
+pub type Summarize = fn(&[u8]) -> Option<CatalogSummary>;
+
+/// The objects of one group.
+#[derive(Debug)]
+pub struct TieredGroup {
+    /// The group.
+    pub id: GroupId,
+    /// The newest intact catalog.
+    pub catalog: Option<Bytes>,
+    /// The time since that catalog was written.
+    pub catalog_age: Option<Duration>,
+    /// Intact notes. Each is a catalog of a few streams.
+    pub notes: Vec<Bytes>,
+    /// Intact chunks with their rows, including chunks that the catalog does not list.
+    pub chunks: Vec<(Chunk, Vec<Row>)>,
+    /// Chunks that are listed in the catalog but missing, and corrupt chunks.
+    pub missing: Vec<Chunk>,
+    /// Names of corrupt catalogs and notes that are newer than `catalog`.
+    pub corrupt: Vec<String>,
+    /// A term that no object of the group exceeds, including objects that are not used.
+    pub term_max: u64,
+}
+
+impl TieredGroup {
+    /// Describes each object of the group that is missing or corrupt.
+    #[must_use]
+    pub fn losses(&self) -> Vec<String> {
+        let has_no_catalog = planted!(self.catalog.is_none(), MissingCatalogIgnored => false);
+        let catalog = has_no_catalog.then(|| missing_catalog(self.id));
+        let corrupt = self.corrupt.iter().map(|name| format!("{name} is corrupt"));
+        let chunks = self.missing.iter().map(|chunk| format!("{} is missing or corrupt", name(self.id, chunk.id)));
+        catalog.into_iter().chain(corrupt).chain(chunks).collect()
+    }
+
+    /// Returns the summary of the catalog or, if there is none, of a note.
+    #[must_use]
+    pub fn summary(&self, summarize: Summarize) -> Option<CatalogSummary> {
+        self.catalog.iter().chain(&self.notes).find_map(|bytes| summarize(bytes))
+    }
+}
+
+/// Returns the message for a group without a catalog.
+#[must_use]
+pub fn missing_catalog(group: GroupId) -> String {
+    format!("the catalog of group {} is missing: {CATALOGS}/{:08x}/ contains no intact catalog", group.0, group.0)
+}
+
+/// Loads the metadata group and all data groups. Storage classes are recovered from their journals instead.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable or contains no catalog.
+pub async fn load(store: &impl Store, summarize: Summarize) -> Result<Vec<TieredGroup>, Failure> {
+    let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_of_class()).collect();
+    let (mut loaded, mut groups_count) = (BTreeMap::new(), None);
+    for id in listed.iter().copied().chain([GroupId::METADATA]) {
+        let group = load_group(store, id, summarize).await?;
+        groups_count = group.summary(summarize).map(|summary| summary.groups_count);
+        loaded.insert(id, group);
+        if groups_count.is_some() {
+            break;
+        }
+    }
+    let no_catalog = || Failure::Lost("there is no catalog in this tier: check the URL".to_owned());
+    let mut groups = Vec::new();
+    for id in (0..=groups_count.ok_or_else(no_catalog)?).map(GroupId) {
+        let mut group = match loaded.remove(&id) {
+            Some(group) => group,
+            None => load_group(store, id, summarize).await?,
+        };
+        if Mutation::GroupListingTrusted.is_on() && !listed.contains(&id) {
+            (group.catalog, group.chunks) = (None, Vec::new());
+        }
+        groups.push(group);
+    }
+    // A group whose objects were not found must still move past the terms that it may have used.
+    let term_max = groups.iter().map(|group| group.term_max).max().unwrap_or(0);
+    groups.iter_mut().for_each(|group| group.term_max = term_max);
+    Ok(groups)
+}
+
+/// Loads one group, which may be a shard of a storage class.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn load_group(store: &impl Store, id: GroupId, summarize: Summarize) -> Result<TieredGroup, Failure> {
+    let (catalogs, notes) = store.list_catalogs(id).await?;
+    let objects = store.list_chunks(id).await?;
+    let terms = catalogs.iter().chain(&notes).map(|dated| dated.term).chain(objects.iter().map(|(id, _)| id.term));
+    let term_max = terms.max().unwrap_or(0);
+
+    let (mut corrupt, mut newest, mut catalog, mut listed) = (Vec::new(), None, None, Vec::new());
+    for dated in catalogs {
+        let bytes = store.read(vec![dated.name.clone()]).await?.pop().map(|(_, bytes)| bytes);
+        if let Some(summary) = bytes.as_deref().and_then(summarize) {
+            (newest, catalog, listed) = (Some(dated), bytes, summary.chunks);
+            break;
+        }
+        corrupt.push(dated.name);
+    }
+    // An earlier restore did not adopt the unlisted objects that predate it, and their sequence numbers may have been
+    // reissued since.
+    let (term, index) = newest.as_ref().map_or((0, 0), |dated| (dated.term, dated.index));
+    let is_current = |object_term| planted!(restores_between(object_term, term) == 0, AbandonedChunksRestored => true);
+
+    let note_indexes: BTreeMap<_, _> =
+        notes.into_iter().filter(|note| is_current(note.term)).map(|note| (note.name, note.index)).collect();
+    let mut notes = Vec::new();
+    for (name, bytes) in store.read(note_indexes.keys().cloned().collect()).await? {
+        if summarize(&bytes).is_some() {
+            notes.push(bytes);
+        } else if note_indexes[&name] > index {
+            corrupt.push(name);
+        }
+    }
+
+    // The time range of an unlisted chunk is unknown until its index has been read.
+    let unlisted = |(id, bytes)| Chunk { id, bytes, frames_bytes: 0, tail_bytes: 0, arrived_s: (0, u32::MAX) };
+    let found: BTreeSet<_> = objects.iter().map(|(id, _)| *id).collect();
+    let current = objects.into_iter().filter(|(id, _)| is_current(id.term)).map(unlisted);
+    let mut expected: BTreeMap<_, _> = current.chain(listed).map(|chunk| (chunk.id, chunk)).collect();
+    let wanted = expected.values().filter(|chunk| planted!(true, ChunkListingTrusted => found.contains(&chunk.id)));
+    let chunks = store.read_indexes(id, wanted.map(|chunk| (chunk.id, chunk.bytes)).collect()).await?;
+    for (chunk, _) in &chunks {
+        expected.remove(&chunk.id);
+    }
+    let (catalog_age, missing) = (newest.map(|dated| dated.age), expected.into_values().collect());
+    Ok(TieredGroup { id, catalog, catalog_age, notes, chunks, missing, corrupt, term_max })
+}
+
+/// Splits the files in the catalog folder of a group, given with their ages, into catalogs and notes, newest first.
+///
+/// Files with other names, such as folder markers, are ignored.
+pub fn catalogs_and_notes<'a>(
+    group: GroupId,
+    files: impl Iterator<Item = (&'a str, Duration)>,
+) -> (Vec<Dated>, Vec<Dated>) {
+    let (mut catalogs, mut notes) = (Vec::new(), Vec::new());
+    for (file, age) in files {
+        let numbers: Option<Vec<_>> = file.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
+        let (list, index, term) = match numbers.as_deref() {
+            Some(&[index, term]) => (&mut catalogs, index, term),
+            Some(&[index, term, _]) => (&mut notes, index, term),
+            Some(_) | None => continue,
+        };
+        list.push(Dated { name: format!("{CATALOGS}/{:08x}/{file}", group.0), index, term, age });
+    }
+    // The term comes first: a restored group may continue from a lower index than the original server reached.
+    for list in [&mut catalogs, &mut notes] {
+        list.sort_by_key(|dated| Reverse((dated.term, dated.index)));
+    }
+    (catalogs, notes)
+}
+
+/// Returns the catalogs that a leader in `term` may delete. `catalogs` is sorted newest first.
+pub fn superseded_catalogs(catalogs: Vec<Dated>, term: u64, confirmed_term: u64) -> impl Iterator<Item = Dated> {
+    catalogs.into_iter().skip(CATALOGS_KEPT).filter(move |old| !awaits_confirmation(old.term, term, confirmed_term))
+}
+
+/// The number of catalogs that a group keeps, so that a restore can fall back if the newest is corrupt.
+const CATALOGS_KEPT: usize = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_catalog_written_after_a_restore_is_newest_and_earlier_ones_wait_for_confirmation() {
+        let files = ["5-2", "00000001", "6-2", "7-2", "8-2-1", "9-2", "4-100002", "9-2_$folder$"];
+        let (catalogs, notes) = catalogs_and_notes(GroupId(1), files.into_iter().map(|file| (file, Duration::ZERO)));
+        assert_eq!(catalogs.iter().map(|dated| dated.index).collect::<Vec<_>>(), [4, 9, 7, 6, 5]);
+        assert_eq!(notes.len(), 1);
+        assert_eq!(superseded_catalogs(catalogs.clone(), 0x10_0002, 0).count(), 0);
+        assert_eq!(superseded_catalogs(catalogs, 0x10_0002, 0x10_0002).count(), 2);
+    }
+}
