@@ -60,6 +60,8 @@ mod class_tests;
 #[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
 mod damage_tests;
 #[cfg(test)]
+mod deletion_tests;
+#[cfg(test)]
 #[allow(clippy::cast_possible_truncation, clippy::wildcard_enum_match_arm)]
 mod follow_tests;
 #[cfg(test)]

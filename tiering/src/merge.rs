@@ -11,7 +11,8 @@ use crate::find::{Failure, name};
 use crate::memory::Memory;
 use crate::pages::Compression;
 
-/// Makes a chunk that has all frames of these, as far as a row is wanted. They come with their whole objects. What two of them have goes in once.
+/// Makes a chunk that has all frames of these, as far as they are wanted. They come with their whole objects. What two of them have goes in once.
+/// `wanted_part` receives a row and all frames of its chunk, and returns the part of the row to keep.
 /// `is_whole` proves frames before they are copied.
 ///
 /// # Errors
@@ -20,16 +21,17 @@ pub fn merge(
     (group, id): (GroupId, ChunkId),
     compression: Compression,
     parts: impl IntoIterator<Item = (Chunk, Bytes)>,
-    wants: impl Fn(&Row) -> bool,
+    wanted_part: impl Fn(Row, &[u8]) -> Option<Row>,
     is_whole: impl Fn(&[u8]) -> bool,
 ) -> Result<(Chunk, Vec<u8>), Failure> {
     let (mut frames, mut rows) = (Vec::<(ChunkId, Bytes)>::new(), Vec::<(Row, usize)>::new());
     for (chunk, object) in parts {
         let mut memory = Memory::default();
         memory.put(group, chunk.id, object);
-        let wanted = memory.rows_of((group, &chunk))?.into_iter().filter(&wants);
+        let all = memory.frames_of((group, &chunk))?;
+        let wanted = memory.rows_of((group, &chunk))?.into_iter().filter_map(|row| wanted_part(row, &all));
         rows.extend(wanted.map(|row| (row, frames.len())));
-        frames.push((chunk.id, memory.frames_of((group, &chunk))?));
+        frames.push((chunk.id, all));
     }
     // Of those that begin alike, the longest first: what ends before another one has no place in a table.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));

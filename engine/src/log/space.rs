@@ -56,6 +56,8 @@ pub struct Space {
     is_awaited: bool,
     /// There may be [`SPARE_SEGMENTS`] more than there may.
     is_stuck: bool,
+    /// Free segments up to this one are recycled even if enough segments are ready.
+    recycle_through: SegmentNo,
 }
 
 /// A segment to prepare.
@@ -125,6 +127,7 @@ impl Space {
             ahead: AHEAD_MIN,
             is_awaited: false,
             is_stuck: false,
+            recycle_through: SegmentNo(0),
             live,
         };
         for segment in space.live.keys().copied().collect::<Vec<_>>() {
@@ -339,6 +342,17 @@ impl Space {
         Some(next)
     }
 
+    /// Returns the oldest segment that exists and was written.
+    #[must_use]
+    pub fn oldest(&self) -> Option<SegmentNo> {
+        self.live.keys().next().copied()
+    }
+
+    /// Has the segments up to `last` recycled as soon as they are free, whether or not the space is needed.
+    pub const fn recycle_through(&mut self, last: SegmentNo) {
+        self.recycle_through = last;
+    }
+
     /// The segment being written.
     #[must_use]
     pub const fn current(&self) -> Option<SegmentNo> {
@@ -404,7 +418,8 @@ impl Space {
         } else {
             // Enough are ready, but what failed is no room until an attempt succeeds. Where those are too few for an append,
             // nothing is written that would want more: without an attempt, appends would be refused for ever.
-            (is_time && self.recycling_failed.is_some(), is_time && self.making_failed.is_some())
+            let is_overdue = self.free.first().is_some_and(|oldest| *oldest <= self.recycle_through);
+            (is_time && (self.recycling_failed.is_some() || is_overdue), is_time && self.making_failed.is_some())
         };
         let recycled = if recycles { self.again.take().or_else(|| self.recycle()) } else { None };
         self.preparing = recycled.or_else(|| {

@@ -29,13 +29,12 @@ impl Merge {
         objects: impl IntoIterator<Item = Bytes>,
     ) -> Result<(Chunk, Vec<u8>), String> {
         let parts = self.chunks.iter().copied().zip(objects);
-        let wants = |row: &Row| {
-            self.kept.as_ref().is_none_or(|kept| {
-                let at = kept.binary_search_by_key(&row.key.stream, |(stream, _)| *stream);
-                at.is_ok_and(|at| kept[at].1 < row.end_seq_num)
-            })
+        let wanted = |row: Row, frames: &[u8]| {
+            let Some(kept) = &self.kept else { return Some(row) };
+            let (_, floor) = kept[kept.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
+            (floor < row.end_seq_num).then(|| without_frames_below(row, frames, floor))
         };
-        let made = merge((self.group, self.id), compression, parts, wants, |frames| prove_from(frames, 0).is_ok());
+        let made = merge((self.group, self.id), compression, parts, wanted, |frames| prove_from(frames, 0).is_ok());
         made.map_err(|failure| failure.to_string())
     }
 }
@@ -190,6 +189,25 @@ impl Cut {
             log(Piece { offset: start, len: usize::try_from(end - start).expect("a row is a few MiB"), is_read_once })?;
         Ok(piece.map(|piece| (self.base().plus(start), piece)))
     }
+}
+
+/// Removes from a chunk's row the leading frames whose records are all below `floor`.
+fn without_frames_below(mut row: Row, frames: &[u8], floor: u64) -> Row {
+    let first_frame = |row: &Row| FrameHeader::decode(frames.get(usize::try_from(row.place.offset).ok()?..)?).ok();
+    // A frame that cannot be decoded stays in the row, and fails verification later.
+    while let Some(frame) = first_frame(&row).as_ref().map(row_of) {
+        (row.key.first_seq_num, row.first_timestamp) = (frame.key.first_seq_num, frame.first_timestamp);
+        if frame.end_seq_num > floor || frame.span_bytes >= row.span_bytes {
+            break;
+        }
+        row.place.offset += u64::from(frame.span_bytes);
+        row.span_bytes -= frame.span_bytes;
+        row.frames_bytes = row.span_bytes;
+        row.frames_count = row.frames_count.saturating_sub(1);
+        row.records_count = row.records_count.saturating_sub(frame.records_count);
+        row.metered_bytes = row.metered_bytes.saturating_sub(frame.metered_bytes);
+    }
+    row
 }
 
 /// Whether a row is long, and has hardly anything of others in between.

@@ -12,8 +12,10 @@ mod catalog;
 mod collect;
 mod merge;
 mod pace;
+mod purge;
 mod read;
 mod rest;
+mod scrub;
 pub(crate) mod through;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,6 +41,7 @@ use crate::shard::tier::catalog::Catalogs;
 use crate::shard::tier::collect::Garbage;
 use crate::shard::tier::merge::Merging;
 use crate::shard::tier::pace::Pace;
+use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::through::Through;
 use crate::shard::timer::earliest;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
@@ -87,6 +90,7 @@ pub(crate) struct Tier {
     garbage: Garbage,
     catalogs: Catalogs,
     merging: Merging,
+    scrub: Scrub,
     pub(crate) answers: Through,
     pub(crate) pace: Pace,
     /// The segment that is written, and since when it has records.
@@ -177,6 +181,7 @@ impl Tier {
             garbage: Garbage::default(),
             catalogs: Catalogs::default(),
             merging: Merging::default(),
+            scrub: Scrub::default(),
             answers: Through::default(),
             pace: Pace::default(),
             filling: (None, None),
@@ -226,6 +231,7 @@ impl Tier {
             self.garbage.next_us(),
             self.catalogs.next_us(),
             self.merging.next_us(),
+            self.scrub.at_us,
             self.answers.next_us(state, is_draining),
             self.pace.next_us(),
         ])
@@ -276,6 +282,7 @@ impl Shard {
                 (None, Garbage::default(), Catalogs::default());
             (self.tier.filling, self.tier.unstick_us, self.tier.rest_us) = ((None, None), None, None);
             self.tier.merging.rest();
+            self.tier.scrub = Scrub::default();
             return;
         }
         self.leave_in_time(now, effects);
@@ -283,6 +290,7 @@ impl Shard {
         self.collect_garbage(now, effects);
         self.merge_chunks(now, effects);
         self.let_go_of_tiered();
+        self.scrub_journal(now, effects);
         self.unstick(now, effects);
         let is_stored =
             |(at, work): (&usize, &Work)| matches!(work, Work::Stored(..) | Work::Telling(..)).then_some(*at);
@@ -326,13 +334,22 @@ impl Shard {
             return;
         }
         self.tier.filling.1.get_or_insert(now.mono_us);
-        if self.next_flush_us().is_some_and(|at_us| now.mono_us >= at_us) && self.writer.leave(&mut self.space) {
-            // It may have no records, and gets its turn nevertheless: what was done to streams is in it.
-            current.into_iter().for_each(|left| self.tables.expect_rows(left));
-            self.tier.answers.left_segment(&self.state);
+        if self.next_flush_us().is_some_and(|at_us| now.mono_us >= at_us) && self.leave_segment(now, effects) {
             self.tier.backlog_flushes += u32::from(has_backlog);
-            self.seal(now, effects);
         }
+    }
+
+    /// Closes the current segment early, so that it is uploaded. Returns false if no other segment is ready.
+    fn leave_segment(&mut self, now: Now, effects: &mut Effects) -> bool {
+        let current = self.space.current();
+        if !self.writer.leave(&mut self.space) {
+            return false;
+        }
+        // It may have no records, and gets its turn nevertheless: what was done to streams is in it.
+        current.into_iter().for_each(|left| self.tables.expect_rows(left));
+        self.tier.answers.left_segment(&self.state);
+        self.seal(now, effects);
+        true
     }
 
     /// Up to where the tier has what each group has, in words for the simulator.

@@ -3,7 +3,7 @@
 //! ```text
 //! each chunk: has one of its streams something in it? -> that one keeps it, until it has not
 //!             none has                                -> ChangeChunks, an entry of the group -> the object is deleted
-//! some have much that nobody needs                    -> what is needed is written again (`merge.rs`), and the object goes
+//! some contain deleted records (`purge.rs`)           -> the live records are rewritten (`merge.rs`)
 //! each group: old objects in the bucket that are in no list -> an empty ChangeChunks: this node still leads, and has all that was agreed
 //!             -> those that are in no list even then are deleted
 //! ```
@@ -21,6 +21,7 @@ use tiering::{Change, Chunk, ChunkId, Slice};
 
 use crate::event::{Effect, Effects, Listing, Looked, Now, TierJob};
 use crate::shard::group::Group;
+use crate::shard::tier::purge::{PurgeSchedule, Usage};
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
@@ -45,10 +46,8 @@ struct Keeper {
     stream: StreamId,
     /// Up to this number.
     end: u64,
-    /// In this round it is found out how much others have in it.
-    sift_in: u32,
-    /// Rounds until then again, when that is most of it.
-    pause: u32,
+    /// When the chunk is next checked for deleted records.
+    purge: PurgeSchedule,
 }
 
 /// What is found out now, for a group that was led here in this term.
@@ -63,8 +62,8 @@ struct Asked {
 enum What {
     /// Whether anybody has something in this chunk.
     Chunk(Chunk),
-    /// How much of this chunk is needed: of these streams, from these numbers on, so far so many bytes.
-    Needed(Chunk, Vec<(StreamId, u64)>, u64),
+    /// How much of this chunk is still live, as far as its index has been read.
+    Needed(Chunk, Usage),
     /// Which objects there are.
     Objects,
     /// Which objects of a listing are orphans: those that are not checked yet, and the orphans found so far.
@@ -77,6 +76,13 @@ impl Garbage {
     /// Has objects of a group deleted once its catalog has all up to an entry.
     pub(super) fn drop_objects(&mut self, group: usize, index: u64, objects: Vec<ChunkId>) {
         self.dropped.push((group, index, objects));
+    }
+
+    /// Records that chunk `old` of a group was rewritten as `new`, without its deleted records.
+    pub(super) fn note_rewrite(&mut self, now: Now, group: usize, old: ChunkId, new: ChunkId) {
+        if let Some(keeper) = self.keepers.get(&(group, old)).copied() {
+            self.keepers.insert((group, new), Keeper { purge: keeper.purge.after_rewrite(now), ..keeper });
+        }
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
@@ -126,10 +132,13 @@ impl Shard {
             self.tier.garbage.next = (at, position + 1);
             let keeper = self.tier.garbage.keepers.get(&(at, chunk.id)).copied();
             let what = match keeper.filter(|keeper| self.needed_from(at, keeper.stream, keeper.end).is_some()) {
-                Some(keeper) if self.tier.garbage.rounds < keeper.sift_in || chunk.frames_bytes < SIFTED_BYTES_MIN => {
-                    continue;
+                Some(keeper) if !keeper.purge.is_due(now) => continue,
+                Some(_) if self.tier.merging.is_rewriting() => {
+                    // Chunks are rewritten one at a time. This one is next.
+                    self.tier.garbage.next = (at, position);
+                    break;
                 }
-                Some(_) => What::Needed(chunk, Vec::new(), 0),
+                Some(_) => What::Needed(chunk, Usage::default()),
                 None => What::Chunk(chunk),
             };
             effects.push(Effect::Tier(TierJob::Look(group.id, chunk, None)));
@@ -158,7 +167,7 @@ impl Shard {
         let Some(Asked { at, term, what }) = self.asked_of_garbage(now) else { return };
         let (chunk, needed) = match what {
             What::Chunk(chunk) => (chunk, None),
-            What::Needed(chunk, streams, bytes) => (chunk, Some((streams, bytes))),
+            What::Needed(chunk, usage) => (chunk, Some(usage)),
             What::Objects | What::Listing(..) | What::Strays(..) => return,
         };
         let Ok(Looked { streams, has_more }) = result else { return };
@@ -167,14 +176,13 @@ impl Shard {
         }
         self.work.add(streams.len() as u64);
         if let Some(needed) = needed {
-            return self.looked_whole((at, term, chunk), needed, (&streams, has_more), effects);
+            return self.looked_whole(now, (at, term, chunk), needed, (&streams, has_more), effects);
         }
         // The youngest: where streams come and go, it goes last.
         let keeper = streams.iter().rfind(|slice| self.needed_from(at, slice.stream, slice.end_seq_num).is_some());
         if let Some(Slice { stream, end_seq_num: end, .. }) = keeper {
-            let Garbage { keepers, rounds, .. } = &mut self.tier.garbage;
-            let first = Keeper { stream: *stream, end: *end, sift_in: *rounds + SIFT_ROUNDS, pause: SIFT_ROUNDS };
-            let keeper = keepers.entry((at, chunk.id)).or_insert(first);
+            let first = Keeper { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
+            let keeper = self.tier.garbage.keepers.entry((at, chunk.id)).or_insert(first);
             (keeper.stream, keeper.end) = (*stream, *end);
             return;
         }
@@ -190,32 +198,26 @@ impl Shard {
         }
     }
 
-    /// The same of a chunk of which it is found out how much is needed. When that is little, it is to be written again.
+    /// Adds a page of a chunk's index to its usage. After the last page, has the chunk rewritten if that is due.
     fn looked_whole(
         &mut self,
+        now: Now,
         (at, term, chunk): (usize, u64, Chunk),
-        (mut kept, mut bytes): (Vec<(StreamId, u64)>, u64),
+        mut usage: Usage,
         (streams, has_more): (&[Slice], bool),
         effects: &mut Effects,
     ) {
         for slice in streams {
-            let Some(floor) = self.needed_from(at, slice.stream, slice.end_seq_num) else { continue };
-            let all = slice.end_seq_num - slice.first_seq_num;
-            bytes += slice.bytes * (slice.end_seq_num - floor.max(slice.first_seq_num)) / all.max(1);
-            kept.push((slice.stream, floor));
+            usage.add(slice, self.needed_from(at, slice.stream, slice.end_seq_num));
         }
-        let is_worth_it = 2 * bytes < chunk.frames_bytes.into() && kept.len() <= KEPT_MAX;
-        if let Some(last) = streams.last().filter(|_| has_more && is_worth_it) {
+        if let Some(last) = streams.last().filter(|_| has_more) {
             effects.push(Effect::Tier(TierJob::Look(self.state.groups[at].id, chunk, Some(last.stream))));
-            self.tier.garbage.asked = Some(Asked { at, term, what: What::Needed(chunk, kept, bytes) });
+            self.tier.garbage.asked = Some(Asked { at, term, what: What::Needed(chunk, usage) });
             return;
         }
-        if let Some(keeper) = self.tier.garbage.keepers.get_mut(&(at, chunk.id)) {
-            keeper.pause = (2 * keeper.pause).min(SIFT_ROUNDS_MAX);
-            keeper.sift_in = self.tier.garbage.rounds + keeper.pause;
-        }
-        if is_worth_it {
-            self.tier.merging.sift(at, chunk, kept);
+        let keeper = self.tier.garbage.keepers.get_mut(&(at, chunk.id));
+        if keeper.is_some_and(|keeper| keeper.purge.decide_rewrite(now, &chunk, &usage)) {
+            self.tier.merging.sift(at, chunk, usage.into_floors());
         }
     }
 
@@ -326,13 +328,6 @@ const LIST_ROUNDS: u32 = 60;
 /// Chunks that are looked at in a step, and the pause behind it.
 const LOOKS: u32 = 256;
 const PAUSE_US: u64 = 20_000;
-/// After so many rounds it is found out how much of a chunk is needed, and then after twice as many, up to a day.
-const SIFT_ROUNDS: u32 = 10;
-const SIFT_ROUNDS_MAX: u32 = 24 * 60;
-/// Smaller chunks are merged anyway.
-const SIFTED_BYTES_MIN: u32 = 1 << 20;
-/// A chunk of which more streams have something is left as it is.
-const KEPT_MAX: usize = 1 << 16;
 /// Objects of a listing that are checked in one step.
 const LISTING_PAGE: usize = 4096;
 /// Strays that are deleted at once.

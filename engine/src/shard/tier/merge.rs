@@ -56,6 +56,11 @@ impl Merging {
         (self.sifted, self.is_due) = (Some((group, chunk, kept)), true);
     }
 
+    /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
+    pub(super) fn is_rewriting(&self) -> bool {
+        self.sifted.is_some() || self.asked.as_ref().is_some_and(|asked| asked.merge.kept.is_some())
+    }
+
     /// Begins nothing more.
     pub(super) const fn rest(&mut self) {
         (self.is_due, self.retry_at_us) = (false, None);
@@ -141,6 +146,9 @@ impl Shard {
         // Otherwise it is a stray.
         if self.leads_in(at, merge.id.term) && self.make_room(now, CONTROL_BYTES_MAX, effects) {
             self.stats.tier_merged_total += merge.chunks.len() as u64;
+            if merge.kept.is_some() {
+                self.tier.garbage.note_rewrite(now, at, merge.chunks[0].id, chunk.id);
+            }
             let gone = merge.chunks.iter().map(|chunk| chunk.id).collect();
             let index = self.state.groups[at].next_index();
             self.stage_control(at, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, gone }, None);
