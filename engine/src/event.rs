@@ -20,5 +20,6 @@ pub use crate::format::peer::PeerMessage;
 pub use crate::log::space::PrepareFailure;
 pub use crate::log::tables::{MergeJob, TableDone, TableJob};
 pub use crate::log::tier::{
-    BucketAccess, CatalogPart, Cut, Listing, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob, WriteThrough,
+    BucketAccess, CatalogPart, Cut, Listing, Looked, Merge, Note, Piece, Proved, Stored, TierDone, TierJob,
+    WriteThrough,
 };

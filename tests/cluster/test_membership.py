@@ -232,7 +232,7 @@ def test_nodes_that_lost_all_disks_refuse_their_old_tier_until_it_is_restored(cl
         node.spawn()
     acknowledged = Acknowledged(cluster.wait().nodes[0], {"s": {"storage_class": "standard"}})
     acknowledged.append(first, "s")
-    wait_until(lambda: len(list((tmp_path / "tier" / "catalog").glob("*"))) >= 31, "every group has a catalog", 60)
+    wait_until(lambda: len(list((tmp_path / "tier" / "catalog").glob("0*"))) >= 31, "every group has a catalog", 60)
     for node in cluster.nodes:
         node.kill()
     for node in cluster.nodes:

@@ -34,6 +34,7 @@ def simulate(arguments):
         "--nodes 3 --operator backups --seeds 1..3 --minutes 1",
         "--classes --seeds 1..3 --minutes 1 --twice",
         "--lasting --seeds 1..4",
+        "--restore --seeds 1..9 --minutes 1 --twice",
     ],
 )
 def test_a_few_seeds_violate_no_invariant(arguments):
@@ -62,6 +63,7 @@ class TestExhaustively:
             f"--nodes 3 --tier --operator backups --seeds 1..201 --minutes 1 {ALL_CORES} --within 20",
             f"--lasting --seeds 4..201 {ALL_CORES} --within 30",
             f"--lasting --nodes 5 --seeds 1..201 {ALL_CORES} --within 30",
+            f"--restore --seeds 9..2001 --minutes 1 {ALL_CORES} --within 20",
             f"--classes --seeds 3..201 --minutes 1 {ALL_CORES} --within 20",
         ],
     )

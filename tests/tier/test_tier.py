@@ -527,7 +527,7 @@ def test_a_tier_is_looked_into(tmp_path):
     assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
     path.unlink()
     made = restore(bucket, tmp_path / "restored", "--force", "--streams")
-    assert made.returncode == 0 and f"{path.name} is missing" in made.stderr, made
+    assert made.returncode == 65 and f"{path.name} is missing" in made.stderr, made
     lost = int(re.search(r"(\d+) records? of 1 stream are LOST", made.stdout)[1])
     with Millrace(tmp_path / "restored", DRIVER, [*SMALL, "--tier", bucket]) as server:
         stream = again(stream, server)
