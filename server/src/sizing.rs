@@ -16,7 +16,8 @@ use crate::{cluster, memory, tier};
 /// Replaces the settings that are 0 with defaults for this machine.
 ///
 /// # Errors
-/// If even the smallest configuration may exceed the memory limit. The text is for the operator.
+/// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
+/// operator.
 pub(crate) fn apply(mut loaded: Loaded) -> Result<Loaded, String> {
     let machine = Machine::detect(&loaded.settings);
     let plan = Plan::choose(&loaded.settings, &machine);
@@ -98,7 +99,9 @@ impl Plan {
         let shards_max = shards_max(given, machine).min(cores);
         // Workers leave memory for half as many shards.
         let workers_fit = |workers: u16| fits(workers, fixed_shards.unwrap_or(workers.div_ceil(2).min(shards_max)));
-        let workers = if given.fronts > 0 { given.fronts } else { largest(cores, workers_fit) };
+        // Shards take far more memory than workers, so little is saved by running existing shards on fewer workers.
+        let workers_min = machine.recorded_shards.unwrap_or(1).min(cores);
+        let workers = if given.fronts > 0 { given.fronts } else { largest(cores, workers_fit).max(workers_min) };
         let shards = fixed_shards.unwrap_or_else(|| largest(shards_max.min(workers), |shards| fits(workers, shards)));
         let mut plan = Self::new(given, machine, workers, shards);
         if given.front_bytes_max.0 == 0 {
@@ -139,7 +142,12 @@ impl Plan {
 }
 
 /// Fails if the defaults for one worker, with its smallest buffers, exceed the memory limit.
+///
+/// An existing data directory always passes: its shard count cannot be lowered, and its data must stay available.
 fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
+    if machine.recorded_shards.is_some() {
+        return Ok(());
+    }
     let unset = ByteSize(0);
     let smallest = Settings {
         cache_bytes_max: unset,
@@ -147,7 +155,7 @@ fn check_minimum(settings: &Settings, machine: &Machine) -> Result<(), String> {
         front_bytes_max: FRONT_BYTES_MIN,
         ..settings.clone()
     };
-    let needed_bytes = Plan::new(&smallest, machine, 1, machine.recorded_shards.unwrap_or(1)).bytes();
+    let needed_bytes = Plan::new(&smallest, machine, 1, settings.shards.max(1)).bytes();
     if needed_bytes <= machine.memory_bytes {
         return Ok(());
     }
@@ -251,6 +259,16 @@ mod tests {
         assert_eq!(counts(&["--fronts", "3"], LARGE), (3, 3));
         assert_eq!(counts(&["--shards", "40"], LARGE), (16, 40));
         assert_eq!(counts(&[], Machine { recorded_shards: Some(2), ..LARGE }), (16, 2));
+    }
+
+    #[test]
+    fn too_many_shards_are_refused_only_before_the_directory_exists() {
+        let arguments = ["--tier", "file:/tier", "--shards", "8"];
+        let new = Machine { memory_bytes: 2 * GIB, ..LARGE };
+        assert!(check_minimum(&plan(&arguments, new).settings, &new).is_err());
+        let existing = Machine { recorded_shards: Some(8), ..new };
+        assert!(check_minimum(&plan(&arguments, existing).settings, &existing).is_ok());
+        assert_eq!(counts(&arguments, existing), (8, 8));
     }
 
     #[test]
