@@ -29,8 +29,9 @@ pub(super) struct Source {
     /// Outstanding reads by their token: the ID of the response, and the position of the part in it.
     reads: BTreeMap<u64, (u64, usize)>,
     last_id: u64,
-    /// The head that each replica is paging through. A shard installs one snapshot at a time.
-    heads: BTreeMap<ReplicaId, Head>,
+    /// The head that a replica is paging through, by replica and position of the group. A node with more shards than
+    /// this one can install several of this shard's groups at once.
+    heads: BTreeMap<(ReplicaId, usize), Head>,
 }
 
 /// The part of a snapshot that must be exact at the snapshot's index, because replay does not skip changes to it.
@@ -93,7 +94,7 @@ impl Shard {
         if matches!(from, Cursor::Start | Cursor::Chunks { .. }) {
             return self.send_head(to, at, from, effects);
         }
-        self.peers.copies.source.heads.remove(&to);
+        self.peers.copies.source.heads.remove(&(to, at));
         let Some((rows, next)) = self.rows_from(at, &from) else { return };
         // The group's row tells the receiver in which term the rows were read.
         let mut head = Pieces::default();
@@ -120,11 +121,11 @@ impl Shard {
         if position == 0 {
             let head =
                 Head { row: self.group_row(group), tiered_up_to: tiered.up_to, chunks: tiered.chunks.snapshot() };
-            self.peers.copies.source.heads.insert(to, head);
+            self.peers.copies.source.heads.insert((to, at), head);
             self.retain_log_for(at, to);
         }
         let is_meant = |head: &&Head| position == 0 || (head.row.id, head.row.applied_index) == (id, index);
-        let Some(head) = self.peers.copies.source.heads.get(&to).filter(is_meant) else { return };
+        let Some(head) = self.peers.copies.source.heads.get(&(to, at)).filter(is_meant) else { return };
         let (applied_index, end) = (head.row.applied_index, position.saturating_add(chunks_max));
         let next = match (end < head.chunks.len(), &from) {
             (false, _) => first_rows(id),
