@@ -114,7 +114,10 @@ impl Shard {
                 (None, Some(eight)) => (youngest[eight].to_vec(), None),
                 (None, None) => continue,
             };
-            if let Some((until_us, _)) = merging.resting.get(&at).filter(|(until_us, _)| now.mono_us < *until_us) {
+            // A purge has its own retry schedule, and must not wait for merges that keep failing.
+            if let Some((until_us, _)) = merging.resting.get(&at).filter(|(until_us, _)| now.mono_us < *until_us)
+                && kept.is_none()
+            {
                 merging.retry_at_us = earliest(&[merging.retry_at_us, Some(*until_us)]);
                 continue;
             }
