@@ -204,6 +204,7 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     damages = {
         f"the catalog of group {int(group, 16)} is missing": dict.fromkeys(lab.bucket.keys(f"catalog/{group}/")),
         chunk.removeprefix("tier/") + " is missing": {chunk: None},
+        chunk.removeprefix("tier/"): {chunk: (b"", time.time())},
         catalog.removeprefix("tier/"): {catalog: (b"garbage", time.time())},
     }
     assert lab.run("tier", "verify", Bucket.URL).returncode == 0

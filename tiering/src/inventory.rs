@@ -116,18 +116,15 @@ pub fn missing_catalog(group: GroupId) -> String {
 /// Fails if the bucket is unavailable or contains no catalog.
 pub async fn load(store: &impl Store, summarize: Summarize) -> Result<Vec<TieredGroup>, Failure> {
     let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_of_class()).collect();
-    let (mut loaded, mut groups_count) = (BTreeMap::new(), None);
-    for id in listed.iter().copied().chain([GroupId::METADATA]) {
-        let group = load_group(store, id, summarize).await?;
-        groups_count = group.summary(summarize).map(|summary| summary.groups_count);
-        loaded.insert(id, group);
-        if groups_count.is_some() {
-            break;
-        }
+    let mut loaded = BTreeMap::new();
+    for id in &listed | &BTreeSet::from([GroupId::METADATA]) {
+        loaded.insert(id, load_group(store, id, summarize).await?);
     }
+    let counts = loaded.values().filter_map(|group| Some(group.summary(summarize)?.groups_count));
     let no_catalog = || Failure::Lost("there is no catalog in this tier: check the URL".to_owned());
+    let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
     let mut groups = Vec::new();
-    for id in (0..=groups_count.ok_or_else(no_catalog)?).map(GroupId) {
+    for id in (0..=groups_count).map(GroupId) {
         let mut group = match loaded.remove(&id) {
             Some(group) => group,
             None => load_group(store, id, summarize).await?,
@@ -141,6 +138,15 @@ pub async fn load(store: &impl Store, summarize: Summarize) -> Result<Vec<Tiered
     let term_max = groups.iter().map(|group| group.term_max).max().unwrap_or(0);
     groups.iter_mut().for_each(|group| group.term_max = term_max);
     Ok(groups)
+}
+
+/// Returns the most frequent group count, or the largest of equally frequent ones.
+///
+/// No checksum covers the count in a catalog's header, so a single catalog must not decide it.
+fn most_frequent(counts: impl Iterator<Item = u32>) -> Option<u32> {
+    let mut frequencies = BTreeMap::<u32, usize>::new();
+    counts.for_each(|count| *frequencies.entry(count).or_default() += 1);
+    frequencies.into_iter().max_by_key(|&(count, frequency)| (frequency, count)).map(|(count, _)| count)
 }
 
 /// Loads one group, which may be a shard of a storage class.
@@ -181,10 +187,14 @@ pub async fn load_group(store: &impl Store, id: GroupId, summarize: Summarize) -
 
     // The time range of an unlisted chunk is unknown until its index has been read.
     let unlisted = |(id, bytes)| Chunk { id, bytes, frames_bytes: 0, tail_bytes: 0, arrived_s: (0, u32::MAX) };
-    let found: BTreeSet<_> = objects.iter().map(|(id, _)| *id).collect();
+    let sizes: BTreeMap<_, _> = objects.iter().copied().collect();
     let current = objects.into_iter().filter(|(id, _)| is_current(id.term)).map(unlisted);
     let mut expected: BTreeMap<_, _> = current.chain(listed).map(|chunk| (chunk.id, chunk)).collect();
-    let wanted = expected.values().filter(|chunk| planted!(true, ChunkListingTrusted => found.contains(&chunk.id)));
+    // An object with the wrong size is corrupt. Reading beyond its end would fail like an unavailable bucket.
+    let wanted = expected.values().filter(|chunk| match sizes.get(&chunk.id) {
+        Some(bytes) => *bytes == chunk.bytes,
+        None => planted!(true, ChunkListingTrusted => false),
+    });
     let chunks = store.read_indexes(id, wanted.map(|chunk| (chunk.id, chunk.bytes)).collect()).await?;
     for (chunk, _) in &chunks {
         expected.remove(&chunk.id);
@@ -228,6 +238,12 @@ const CATALOGS_KEPT: usize = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_corrupt_catalog_header_does_not_change_the_group_count() {
+        assert_eq!(most_frequent([16, 24, 24].into_iter()), Some(24));
+        assert_eq!(most_frequent([24, 1 << 30, 24].into_iter()), Some(24));
+    }
 
     #[test]
     fn a_catalog_written_after_a_restore_is_newest_and_earlier_ones_wait_for_confirmation() {
