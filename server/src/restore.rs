@@ -146,7 +146,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     let shards = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
     println!("start it with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
     println!(
-        "objects that were not adopted are kept; after checking the data, run `millrace tier confirm-restore {}`",
+        "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
         args.from
     );
     losses.iter().for_each(|loss| eprintln!("{loss}"));
@@ -163,6 +163,9 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
             verify(&bucket, &express, chunks).await?;
         }
         match lost_count {
+            0 if streams.iter().any(|stream| stream.lost > 0) => {
+                Err("the restore is incomplete: no chunk contains some records that a catalog lists".to_owned())
+            }
             0 => Ok(()),
             _ => Err(format!("the restore is incomplete: {} missing or corrupt", count(lost_count as u64, "object"))),
         }

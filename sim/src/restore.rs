@@ -7,7 +7,7 @@
 //! - Every untrimmed record in a chunk that the newest catalog lists is restored.
 //! - Every restored record is the one that was last acknowledged at its sequence number.
 //! - A loss is reported if and only if a catalog or a listed chunk was removed from the bucket.
-//! - A restored node deletes nothing that it did not adopt until the restore is confirmed.
+//! - A restored node deletes no object that predates the restore until the restore is confirmed.
 
 mod node;
 

@@ -44,9 +44,7 @@ pub(crate) async fn rebuild(
     // Nothing is in it that the buckets do not have.
     let _ = std::fs::remove_dir_all(&dir);
     print!("{}", report(&streams?));
-    println!(
-        "after checking the streams, run `millrace tier confirm-restore` to release objects that were not adopted"
-    );
+    println!("after checking the streams, run `millrace tier confirm-restore` to allow the deletion of old objects");
     if losses.is_empty() {
         return Ok(());
     }

@@ -49,7 +49,7 @@ struct Upload {
 }
 
 impl Node {
-    /// Recovers a shard from `disk` and starts it. Chunks that it does not list are protected from deletion.
+    /// Recovers a shard from `disk` and starts it. All existing chunks are protected from deletion.
     pub(super) fn start(
         config: ShardConfig,
         mut disk: Disk,
@@ -77,9 +77,8 @@ impl Node {
         let (now, mut effects) = (node.now(), Effects::default());
         node.shard.start(now, &mut effects);
         effects.drain().try_for_each(|effect| node.execute(effect))?;
-        let is_adopted = |group, id| node.disk.known.of(group).iter().any(|chunk| chunk.id == id);
-        let all = node.bucket.chunks.objects().map(|(group, id, _)| (group, id));
-        node.protected = all.filter(|(group, id)| !is_adopted(*group, *id)).collect();
+        // An adopted chunk is protected too, because it may contain records of a stream that the restore missed.
+        node.protected = node.bucket.chunks.objects().map(|(group, id, _)| (group, id)).collect();
         node.run_for(10_000)?;
         Ok(node)
     }
@@ -214,7 +213,7 @@ impl Node {
         if let Work::Tier(TierJob::Delete(group, ids)) = &work
             && let Some(id) = ids.iter().find(|id| self.protected.contains(&(*group, **id)))
         {
-            return Err(format!("{} was not adopted and is deleted without confirmation", name(*group, *id)));
+            return Err(format!("{} predates the restore and is deleted without confirmation", name(*group, *id)));
         }
         let id = self.disk.begin(work);
         self.schedule(delay_us, Step::FinishWork(id));

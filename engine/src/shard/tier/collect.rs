@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::mutation::planted;
 use model::{GroupId, StreamId};
-use tiering::lineage::awaits_confirmation;
+use tiering::lineage::{awaits_confirmation, restores_between};
 use tiering::{Change, Chunk, ChunkId, Slice};
 
 use crate::event::{Effect, Effects, Listing, Looked, Now, TierJob};
@@ -313,8 +313,11 @@ impl Shard {
             self.tier.garbage.keepers.remove(&(at, *chunk));
         }
         if self.state.groups[at].lead.is_some() {
-            let index = self.state.groups[at].applied_index;
-            self.tier.garbage.drop_objects(at, index, chunks.to_vec());
+            let (index, term) = (self.state.groups[at].applied_index, self.state.groups[at].replica.term());
+            // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
+            // which is deleted only after an operator has confirmed the restore.
+            let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
+            self.tier.garbage.drop_objects(at, index, written_since.collect());
         }
     }
 }
