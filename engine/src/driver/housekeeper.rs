@@ -273,7 +273,7 @@ impl Rooms {
             file.write_all_at(&zeros.as_slice()[..bytes], offset)?;
             offset += bytes as u64;
             if pace == Pace::Polite {
-                self.leave_device(segment, start.elapsed() * PAUSE_FACTOR);
+                self.leave_device(segment, (start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
                 self.wait_for_calm(segment, &mut seen);
             } else {
                 self.pause(Duration::ZERO);
@@ -405,6 +405,8 @@ const ZEROS_BYTES: usize = 1 << 20;
 const ZEROS_PACED_BYTES: usize = 128 << 10;
 /// Pause after a piece, in the time that it took: appends find the device free in fifteen cases of sixteen.
 const PAUSE_FACTOR: u32 = 15;
+/// Without this bound, one disk stall of two seconds would delay the next segment and the tier flush by half a minute.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// How often the writer is looked at.
 const LOOK: Duration = Duration::from_millis(50);
 /// So much appended is calm: 32 MiB/s.
