@@ -22,20 +22,25 @@ async fn carry(setting: PeerCompression, messages: &[Vec<u8>], pause: Duration) 
         let (head, record) = message.split_at(message.len() / 3);
         outbox.post(Parcel { head: head.to_vec(), payload: vec![Bytes::copy_from_slice(record)] });
     }
+    let plain_bytes = messages.iter().map(|message| message.len() as u64).sum::<u64>();
     let hearing = async {
         for message in messages {
             tokio::time::sleep(pause).await;
             assert_eq!(inbox.next().await.expect("a message").as_deref(), Some(&message[..]));
         }
-        // It is counted once it is written, which may be a moment later.
-        outbox.post(Parcel::default());
-        inbox.next().await.expect("a message");
+        // The last message is counted once its write returns, which may be after it was received.
+        for _ in 0..1000 {
+            if sent.plain_bytes.get() >= plain_bytes {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     };
     tokio::select! {
         ended = outbox.write_to(near, None) => panic!("{ended:?}"),
         () = hearing => {}
     }
-    assert_eq!(sent.plain_bytes.get(), messages.iter().map(|message| message.len() as u64).sum::<u64>());
+    assert_eq!(sent.plain_bytes.get(), plain_bytes);
     sent.bytes.get()
 }
 
@@ -128,7 +133,8 @@ proptest! {
         cut.truncate(keep);
         for begun in [&[][..], &[0x28, 0xb5, 0x2f, 0xfd], &cut] {
             let heard = runtime.block_on(heard(Form::Compressed, [begun, &bytes].concat()));
-            prop_assert!(heard.is_err() || heard.is_ok_and(|plain| plain.is_some_and(|plain| plain.len() <= LINE_BYTES_MAX)));
+            // A message that decompresses to nothing is a keepalive, which the inbox skips.
+            prop_assert!(heard.is_err() || heard.is_ok_and(|plain| plain.is_none_or(|plain| plain.len() <= LINE_BYTES_MAX)));
             let _ = runtime.block_on(Inbox::new(&bytes[..]).next());
         }
     }
