@@ -96,12 +96,12 @@ def rounds(pytestconfig):
 
 
 @pytest.fixture(scope="session")
-def target(driver):
+def target(driver, tmp_path_factory):
     named = os.environ.get("S2_TARGET")
     if named:
         yield named.rstrip("/")
         return
-    with tempfile.TemporaryDirectory(prefix="millrace-test-") as folder:
+    with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as folder:
         with millrace_process.Millrace(pathlib.Path(folder) / "data", driver) as server:
             yield server.target
 

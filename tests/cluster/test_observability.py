@@ -189,7 +189,7 @@ def test_health_checks_work_while_nodes_of_the_previous_version_lead(tmp_path, d
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     upgraded, *previous = cluster.nodes
     for node in cluster.nodes:
-        node.binary = os.environ["MILLRACE_PREVIOUS_BIN"]
+        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
         assert upgraded.terminate() == 0
         upgraded.binary = None

@@ -130,6 +130,6 @@ def test_a_snapshot_is_transferred_between_this_version_and_the_previous_one(tmp
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     new = cluster.node(4)
     for node in cluster.nodes if old_side == "the senders" else [new]:
-        node.binary = os.environ["MILLRACE_PREVIOUS_BIN"]
+        node.binary = os.environ["PREVIOUS_RELEASE_BIN"]
     with cluster:
         replace_under_load(cluster, new, streams_count=50, appends_count=ENTRIES_KEPT + 500, writers_count=1)

@@ -1,4 +1,4 @@
-"""Upgrades from the previous release, whose binary is named by `MILLRACE_PREVIOUS_BIN`."""
+"""Upgrades from the previous release, whose binary is named by `PREVIOUS_RELEASE_BIN`."""
 
 import os
 import shutil
@@ -21,8 +21,8 @@ LARGE = "x" * 500_000
 
 @pytest.fixture
 def previous():
-    assert os.environ.get("MILLRACE_PREVIOUS_BIN"), "set MILLRACE_PREVIOUS_BIN to the binary of the previous release"
-    return os.environ["MILLRACE_PREVIOUS_BIN"]
+    assert os.environ.get("PREVIOUS_RELEASE_BIN"), "set PREVIOUS_RELEASE_BIN to the binary of the previous release"
+    return os.environ["PREVIOUS_RELEASE_BIN"]
 
 
 def wait_until_healthy(cluster):

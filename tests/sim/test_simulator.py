@@ -1,4 +1,4 @@
-"""Runs the deterministic simulator (docs/verification.md). `MILLRACE_SIM_BIN` names a build with planted bugs.
+"""Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
 
 The default suite runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The full
 suite runs each mode on all cores for a fixed time.
@@ -12,7 +12,7 @@ import pytest
 from command import run
 from millrace_process import ROOT
 
-SIMULATOR = os.environ.get("MILLRACE_SIM_BIN") or ROOT / "target/debug/millrace-sim"
+SIMULATOR = os.environ.get("SIMULATOR_BIN") or ROOT / "target/debug/millrace-sim"
 ALL_CORES = f"--jobs {os.cpu_count()}"
 
 
