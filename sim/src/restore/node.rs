@@ -37,7 +37,7 @@ enum Step {
     Deliver(Box<Event>),
     Timer,
     FinishWork(WorkId),
-    FinishUpload(Upload),
+    FinishUpload(Box<Upload>),
 }
 
 struct Upload {
@@ -89,7 +89,7 @@ impl Node {
             if let Step::FinishUpload(upload) = step
                 && self.rng.percent(40)
             {
-                self.put(upload);
+                self.put(*upload);
             }
         }
         self.disk.abandon_work();
@@ -159,7 +159,7 @@ impl Node {
                 Step::Deliver(event) => Some(*event),
                 Step::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
                 Step::FinishWork(id) => self.disk.finish(id).and_then(|it| self.disk.told(it, &mut self.bucket, None)),
-                Step::FinishUpload(upload) => self.finish_upload(upload),
+                Step::FinishUpload(upload) => self.finish_upload(*upload),
             };
             event.map_or(Ok(()), |event| self.step(event))?;
         }
@@ -226,7 +226,10 @@ impl Node {
         for (position, (stored, object)) in chunks.into_iter().enumerate() {
             let mean_us = if self.rng.one_in(8) { 3_000_000 } else { 200_000 };
             let delay_us = self.rng.after(mean_us);
-            self.schedule(delay_us, Step::FinishUpload(Upload { group: first.group, position, stored, object }));
+            self.schedule(
+                delay_us,
+                Step::FinishUpload(Box::new(Upload { group: first.group, position, stored, object })),
+            );
         }
         Ok(())
     }
