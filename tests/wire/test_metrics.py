@@ -198,7 +198,8 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize("path,query,status,code", BAD)
+# Parallel workers must agree on the test IDs, and some queries contain the current time.
+@pytest.mark.parametrize("path,query,status,code", BAD, ids=map(str, range(len(BAD))))
 def test_what_cannot_be_answered_says_why(account, path, query, status, code):
     answer = account.send("GET", f"{path}?{query}")
     assert (answer.status, answer.code) == (status, code), answer
