@@ -340,7 +340,8 @@ def test_a_clock_before_1970_is_told_to_whoever_asks_until_it_is_set(tmp_path):
     subprocess.run(["cc", "-shared", "-fPIC", "-o", tmp_path / "clock.so", tmp_path / "clock.c", "-ldl"], check=True)
     wrong = tmp_path / "wrong"
     wrong.touch()
-    server = millrace_process.Millrace(tmp_path / "data")
+    # Each worker checks the clock until it has served a request, so all requests must reach the same worker.
+    server = millrace_process.Millrace(tmp_path / "data", arguments=["--fronts", "1"])
     server.environment = {"LD_PRELOAD": str(tmp_path / "clock.so"), "CLOCK_IS_WRONG": str(wrong)}
     server.spawn()
     try:
