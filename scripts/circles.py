@@ -1,13 +1,12 @@
-"""Finds import circles between the modules of a crate, from its `mod` and `use` lines and the paths in its code.
+"""Finds import cycles between the modules of a Rust crate, from its `mod` and `use` items and the paths in its code.
 
-A *room* is a module with all that is below it. The rooms that stand side by side below one module may not import each
-other in a circle: not the top-level modules of a crate, and not the files inside a room, all the way down. The file that
-they stand below is their hall: it shows what is in them, and they may use what it has, so its own imports are no part of a
-circle among them.
+A *subtree* is a module with all of its descendants. Sibling subtrees must not import each other in a cycle, at any
+level of the crate. The parent module is excluded from cycles among its children, because it declares them and they may
+use its items.
 
-Tests may import what they like: `*_tests.rs`, `tests.rs`, and what is under a `#[cfg(test)]` or `#[cfg(any(test, …))]`.
-A `pub use` that only hands a name on is no import: whoever takes the name imports from where it is defined. Methods are not
-seen, as no path names them; the type that has them is.
+Test code is exempt: `*_tests.rs`, `tests.rs`, and items under `#[cfg(test)]` or `#[cfg(any(test, ...))]`. A `pub use`
+that only re-exports a name is not an import; users of the name import it from the module that defines it. Method calls
+are not detected, because no path names them, but the type that has the methods is.
 """
 
 import collections
@@ -15,7 +14,7 @@ import pathlib
 import re
 
 KEYWORDS = {"crate", "self", "super"}
-# What a file is, without what the compiler would not read as code: comments, texts, characters (but not lifetimes).
+# Matches text that is not code: comments, string literals and character literals (but not lifetimes).
 NOT_CODE = re.compile(
     r"""//[^\n]* | /\*.*?\*/ | b?r(\#*)".*?"\1 | b?"(?:[^"\\]|\\.)*" | b?'(?:[^'\\\n]|\\[^\n]|\\u\{[0-9a-fA-F]+\}|\\x[0-9a-fA-F]{2})'""",
     re.S | re.X,
@@ -30,7 +29,7 @@ PATH = re.compile(r"(?<![\w:])(?:r#)?(\w+)((?:\s*::\s*\w+)+)")
 
 
 class Module:
-    """One module: its own code, the modules below it, and what its names stand for."""
+    """A Rust module: its code, its child modules and its imported names."""
 
     def __init__(self, name, parent, path, code):
         self.name, self.parent, self.path = name, parent, path
@@ -40,17 +39,19 @@ class Module:
         self.root = parent.root if parent else self
 
     def where(self):
-        """Its path from the root of the crate, as one writes it."""
+        """Returns the module's path from the crate root, such as `engine::shard`."""
         return f"{self.parent.where()}::{self.name}" if self.parent else self.name
 
-    def above(self):
-        """Itself and what it is inside of, from the root down."""
-        return [*(self.parent.above() if self.parent else []), self]
+    def ancestry(self):
+        """Returns the module's ancestors and the module itself, starting at the crate root."""
+        return [*(self.parent.ancestry() if self.parent else []), self]
 
 
 def circles_of(crate_root):
-    """The circles of the crate whose `lib.rs` or `main.rs` this is. Each: the module below which its rooms stand, and its
-    arrows as `{(from, to): ["file:line name", …]}`."""
+    """Returns the import cycles of the crate whose `lib.rs` or `main.rs` is `crate_root`.
+
+    Each cycle is a pair of the parent module's path and the edges, as `{(from, to): ["file:line name", ...]}`.
+    """
     modules = list(read_crate(crate_root))
     arrows = collections.defaultdict(list)
     for module in modules:
@@ -73,8 +74,8 @@ def circles_of(crate_root):
 
 
 def room_below(above, module):
-    """The room among those below `above` that has `module`; `above` itself for its own file; None when it is elsewhere."""
-    way = module.above()
+    """Returns the child of `above` that contains `module`, `above` itself if they are equal, or else None."""
+    way = module.ancestry()
     if above not in way:
         return None
     depth = way.index(above)
@@ -82,7 +83,7 @@ def room_below(above, module):
 
 
 def tied(arrows):
-    """Sets of rooms that reach each other, in a fixed order."""
+    """Yields the strongly connected components that contain a cycle, in a deterministic order."""
     onward = collections.defaultdict(set)
     for a, b in arrows:
         onward[a].add(b)
@@ -130,7 +131,7 @@ def read_crate(crate_root):
 
 
 def raw_attributes(path, name):
-    """The attributes of `mod name;`, with their texts, which the code here has not."""
+    """Returns the attributes of `mod name;` from the source file, because `Module.code` has no string literals."""
     found = re.search(ATTRIBUTES + VISIBILITY + rf"mod\s+{name}\s*;", path.read_text(encoding="utf-8"))
     return found[1] if found else ""
 
@@ -140,7 +141,7 @@ def is_test(path):
 
 
 def code_of(path):
-    """The text of a file with what is not code, and what is only for tests, left blank: lines keep their numbers."""
+    """Returns a file's text with comments, literals and test-only items blanked. Line numbers are preserved."""
     code = NOT_CODE.sub(lambda found: blank(found[0]), path.read_text(encoding="utf-8"))
     while found := TEST_ITEM.search(code):
         end = end_of_item(code, found.end())
@@ -153,7 +154,7 @@ def blank(text):
 
 
 def end_of_item(code, start):
-    """Behind the item that begins here: at its `;`, or at the brace that closes it."""
+    """Returns the offset after the `;` or closing brace that ends the item at `start`."""
     depth = 0
     for at in range(start, len(code)):
         if code[at] == "{":
@@ -168,7 +169,7 @@ def end_of_item(code, start):
 
 
 def imports_of(module):
-    """What the code of a module imports: the module it comes from, the name, the line."""
+    """Yields the defining module, the name and the line number of each import in `module`."""
     scopes(module)
     code = module.code
     for found in USE.finditer(code):
@@ -177,7 +178,7 @@ def imports_of(module):
         if is_handed_on and not re.search(rf"(?<![\w:]){path[-1]}\b", code):
             continue
         target = resolve(module, path)
-        # Of a module that is imported, what counts is what is taken from it: that is a path of its own below.
+        # Importing a module is not an edge by itself. The paths that use it are handled by the next loop.
         if target and not (target[1] is None):
             yield target[0], path[-1], line
     for found in PATH.finditer(code):
@@ -188,7 +189,7 @@ def imports_of(module):
 
 
 def scopes(module):
-    """Reads the `use` lines of a module, once: what its names stand for."""
+    """Parses the `use` items of a module into its name tables, unless that was already done."""
     if module.uses or module.imports or module.globs:
         return
     module.defined = set(DEFINED.findall(module.code))
@@ -203,7 +204,7 @@ def scopes(module):
 
 
 def spread(tree, before=()):
-    """`a::{b, c as d}` as `(["a", "b"], "b")` and `(["a", "c"], "d")`."""
+    """Flattens a use tree: `a::{b, c as d}` yields `(["a", "b"], "b")` and `(["a", "c"], "d")`."""
     head, brace, rest = tree.partition("{")
     if brace:
         before = (*before, *re.findall(r"\w+", head))
@@ -225,7 +226,7 @@ def spread(tree, before=()):
 
 
 def resolve(module, path, in_code=False, asked=()):
-    """Where a path leads: `(module, name)`, `(module, None)` for a module itself, None for what is not of this crate."""
+    """Resolves a path to `(module, name)`, to `(module, None)` for a module, or to None if it is external."""
     head, rest = path[0], list(path[1:])
     if head == "crate":
         at = module.root
@@ -245,7 +246,7 @@ def resolve(module, path, in_code=False, asked=()):
 
 
 def follow(at, rest, asked):
-    """From a module along names, through what it hands on."""
+    """Resolves the segments `rest`, starting at module `at` and following re-exports."""
     scopes(at)
     while rest and rest[0] in at.children:
         at, rest = at.children[rest[0]], rest[1:]
@@ -258,7 +259,7 @@ def follow(at, rest, asked):
     asked = (*asked, (at, name))
     if name in at.imports and name not in at.defined:
         target = at.imports[name]
-        # An import of another crate ends here: it is no name of this one.
+        # An import from another crate resolves to None.
         return resolve(at, [*target, *rest[1:]], asked=asked)
     if name in at.defined:
         return at, name
@@ -270,20 +271,20 @@ def follow(at, rest, asked):
 
 
 def rooms_of(circle):
-    """The names of its rooms, in order."""
+    """Returns the sorted names of the subtrees in a cycle."""
     above, arrows = circle
     return sorted({room.removeprefix(above + "::") for pair in arrows for room in pair})
 
 
 def described(circle):
-    """A circle in words: the shortest way round first, then the other arrows between its rooms."""
+    """Formats a cycle: its shortest loop first, then the other edges between its subtrees."""
     above, arrows = circle
     onward = collections.defaultdict(list)
     for a, b in sorted(arrows):
         onward[a].append(b)
     way = min((way for room in onward if (way := way_round(onward, room))), key=lambda way: (len(way), way))
     pairs = list(zip(way, way[1:]))
-    lines = [f"circle in {above}: " + " -> ".join(room.removeprefix(above + "::") for room in way)]
+    lines = [f"cycle in {above}: " + " -> ".join(room.removeprefix(above + "::") for room in way)]
     for pair in [*pairs, *sorted(pair for pair in arrows if pair not in pairs)]:
         names = sorted(set(arrows[pair]))
         more = f" and {len(names) - 4} more" if len(names) > 4 else ""
@@ -292,7 +293,7 @@ def described(circle):
 
 
 def way_round(onward, start):
-    """The shortest way from a room back to it."""
+    """Returns the shortest path from `start` back to itself, or None."""
     ways = collections.deque([[start]])
     seen = set()
     while ways:

@@ -1,4 +1,4 @@
-"""What the scripts that measure have in common. Whoever imports it finds the helpers of the tests, and these find the release build."""
+"""Shared code of the benchmark scripts. Importing it adds tests/ to the module path and selects the release build."""
 
 import json
 import os
@@ -15,7 +15,7 @@ TURNS = int(os.environ.get("MILLRACE_TURNS", "5"))
 
 
 def bench(node, scenario, *arguments, repeat=1, seconds=2):
-    """The rows of `millrace bench`."""
+    """Runs `millrace bench` and returns its result rows."""
     out = node.data.with_name(f"{scenario}.json")
     command = [os.environ["MILLRACE_BIN"], "bench", "--endpoint", node.target, "--scenario", scenario, "--json", out, "--floor-dir", out.parent]
     subprocess.run([*command, "--duration", str(seconds), "--repeat", str(repeat), *arguments], check=True, capture_output=True)
@@ -27,7 +27,7 @@ def median(rows, figure):
 
 
 def compare(rows):
-    """Prints lists of rows by their names, each beside the first."""
+    """Prints p50 and p99 for each named list of rows, and their ratios to the first list."""
     first = next(iter(rows.values()))
     for name, of in rows.items():
         figures = (f"{f[:3]} {median(of, f):6.0f} us, x {median(of, f) / median(first, f):.2f}" for f in ("p50_us", "p99_us"))

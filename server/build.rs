@@ -1,4 +1,4 @@
-//! Tells the program which commit it is made of: `MILLRACE_COMMIT` from the environment, or what git says, or `unknown`.
+//! Embeds the commit hash in the binary: `MILLRACE_COMMIT` if set, otherwise the output of git, otherwise `unknown`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ fn main() {
     let given = std::env::var("MILLRACE_COMMIT").ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(|| git(&["rev-parse", "--short=12", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo:rustc-env=MILLRACE_COMMIT={commit}");
-    // Where a commit of this branch, or a change of the branch, leaves its trace. Without git nothing is watched.
+    // The reflog of HEAD changes on every commit and checkout. Without git, only this script is watched.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"])
         && Path::new(&log).exists()
     {
@@ -18,7 +18,7 @@ fn main() {
     }
 }
 
-/// What git answers, unless it is missing or this is no checkout.
+/// Runs git and returns its output, or `None` if git is not installed or this is not a checkout.
 fn git(arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
     let text = String::from_utf8(output.stdout).ok()?.trim().to_owned();

@@ -1,4 +1,4 @@
-"""Appends records as a retrying client does, and later checks that every acknowledged record is still there."""
+"""Appends records as a retrying client does, and later checks that every acknowledged record is still stored."""
 
 import contextlib
 import http.client

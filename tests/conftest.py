@@ -1,8 +1,8 @@
-"""What the pytest suites share: the server they talk to, and coroutines as tests.
+"""Shared pytest configuration: the server under test, common fixtures and support for `async def` tests.
 
-`S2_TARGET=http://host:port` names a running server. Without it a `millrace` is started for the run (`MILLRACE_BIN`,
-`MILLRACE_DRIVER`). `S2_TARGET_KIND=peer` says the server is not ours: tests marked `ours` are left out, because they hold
-Millrace to promises that the S2 API does not make.
+`S2_TARGET=http://host:port` selects a running server. Otherwise a `millrace` is started for the run (`MILLRACE_BIN`,
+`MILLRACE_DRIVER`). `S2_TARGET_KIND=peer` declares that the server is another S2 implementation. Tests marked `ours` are
+then skipped, because they check guarantees beyond the S2 API.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ def pytest_runtest_makereport(item):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem):
-    """Runs `async def` tests, each in an event loop and with a time limit of its own."""
+    """Runs each `async def` test in its own event loop, with a time limit."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
@@ -119,5 +119,5 @@ def basin(account):
 
 @pytest.fixture
 def stream(basin):
-    """An empty stream of its own for each test. Timestamps are not capped, so that a test may choose them."""
+    """A new empty stream for each test. Timestamps are uncapped, so that a test can choose them."""
     return basin.create_stream({"timestamping": {"uncapped": True}})

@@ -1,4 +1,4 @@
-"""A gRPC client of any server that has reflection: messages and methods come from what the server says of itself."""
+"""A dynamic gRPC client that gets its messages and methods from server reflection."""
 
 import grpc
 from google.protobuf import descriptor_pool, message_factory
@@ -8,7 +8,7 @@ CALL_SECONDS_MAX = 20
 
 
 class Reflected:
-    """`package` of the server at the other end of `channel`. `r.Append(input=…)` calls, `r.types.AppendInput` makes."""
+    """A client for `package`. `client.Append(input=...)` calls a method; `client.types.AppendInput` is a message."""
 
     def __init__(self, channel, package="s2.v1alpha", services=None):
         self.channel = channel
@@ -46,7 +46,7 @@ class Caller:
         self.types = reflected.types
 
     def within(self, seconds):
-        """The same with another deadline."""
+        """Returns a caller with a different deadline."""
         return Caller(self.reflected, self.metadata, seconds)
 
     def call(self, name, requests):
@@ -68,13 +68,13 @@ class Caller:
 
 
 def plain(target, **arguments):
-    """A channel in clear text to `http://host:port`."""
+    """Returns a plaintext channel to `http://host:port`."""
     options = [("grpc.max_receive_message_length", 8 << 20)]
     return grpc.insecure_channel(target.removeprefix("http://"), options=options, **arguments)
 
 
 def detail(error, reflected):
-    """The `ErrorDetail` of a call that failed."""
+    """Returns the `ErrorDetail` of a failed call."""
     raw = dict(error.trailing_metadata())["grpc-status-details-bin"]
     status = message_factory.GetMessageClass(STATUS_POOL.FindMessageTypeByName("google.rpc.Status")).FromString(raw)
     assert status.code == error.code().value[0] and status.message == error.details()

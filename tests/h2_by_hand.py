@@ -1,4 +1,4 @@
-"""HTTP/2 with prior knowledge, spelled out in bytes: enough to send one small request and to be rude on purpose."""
+"""A minimal raw HTTP/2 client (prior knowledge), for small requests and deliberate protocol violations."""
 
 import socket
 import time
@@ -16,12 +16,12 @@ def frame(kind, flags, stream_id, payload=b""):
 
 
 def literal(name, value):
-    """A header that is in no table: literal without indexing, no Huffman code."""
+    """Encodes a header as an HPACK literal without indexing or Huffman coding."""
     return b"\x00" + length_of(name) + name + length_of(value) + value
 
 
 def length_of(text):
-    """The length of a literal: 7 bits, and more bytes behind them where that is too small."""
+    """Encodes the length of a literal as an HPACK integer with a 7-bit prefix (RFC 7541, section 5.1)."""
     length = len(text)
     if length < 127:
         return bytes([length])
@@ -36,7 +36,7 @@ def setting(key, value):
 
 
 def request_head(method, path, headers=()):
-    """The header block of a request."""
+    """Returns the header block of a request."""
     block = literal(b":method", method.encode()) + b"\x86" + literal(b":path", path.encode())
     block += literal(b":authority", b"localhost")
     return block + b"".join(literal(name.encode(), value.encode()) for name, value in dict(headers).items())
@@ -59,7 +59,7 @@ class Connection:
         self.socket.sendall(data)
 
     def open(self, method, path, headers=(), ends=True):
-        """Sends the head of a request; returns its stream."""
+        """Sends the headers of a request and returns its stream ID."""
         stream_id, self.next_id = self.next_id, self.next_id + 2
         block = request_head(method, path, headers)
         parts = [block[at : at + 16384] for at in range(0, len(block), 16384)]
@@ -71,7 +71,7 @@ class Connection:
         return stream_id
 
     def frames_until_end(self, seconds=10):
-        """Reads whatever comes for so long. The kinds of the frames, and whether the server has closed the connection."""
+        """Reads frames for `seconds`. Returns their types, and whether the server closed the connection."""
         kinds, deadline = [], time.monotonic() + seconds
         while (left := deadline - time.monotonic()) > 0:
             try:
@@ -96,7 +96,7 @@ class Connection:
         return kind, flags, stream_id, payload
 
     def get(self, path, stream_id=1):
-        """The status of a GET, or 0 when the answer does not begin with an indexed `:status`."""
+        """Returns the status of a GET, or 0 if the response does not start with an indexed `:status`."""
         block = b"\x82\x86" + literal(b":path", path.encode()) + literal(b":authority", b"localhost")
         self.send(frame(HEADERS, 0x5, stream_id, block))
         while True:
@@ -105,13 +105,13 @@ class Connection:
                 self.send(frame(SETTINGS, 1, 0))
             if kind == HEADERS and for_stream == stream_id:
                 indexed = {0x88: 200, 0x89: 204, 0x8B: 304, 0x8C: 400, 0x8D: 404, 0x8E: 500}
-                # A change of table size (001xxxxx) may come first.
+                # A dynamic table size update (001xxxxx) may come first.
                 while payload and payload[0] >> 5 == 1:
                     payload = payload[1:]
                 return indexed.get(payload[0], 0)
 
     def ping(self):
-        """True once the server answers a PING."""
+        """Sends a PING and returns True once the server acknowledges it."""
         self.send(frame(PING, 0, 0, b"millrace"))
         while True:
             kind, flags, _, payload = self.read_frame()

@@ -1,4 +1,4 @@
-"""One HTTP/2 connection by the package h2, in one thread: it sends what the windows allow and no more."""
+"""A single-threaded HTTP/2 client, built on the `h2` package, that respects flow control."""
 
 import socket
 import time
@@ -16,7 +16,7 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self.connection.initiate_connection()
-        # Whether what comes is acknowledged, so that more may come.
+        # If False, received data is never acknowledged, so the server's send window runs out.
         self.takes = takes
         self.heads, self.bodies, self.ended = {}, {}, set()
         self.flush()
@@ -42,7 +42,7 @@ class Client:
         return self.connection.local_flow_control_window(stream_id)
 
     def send_some(self, stream_id, data):
-        """Sends what may go now, and tells how much that was."""
+        """Sends as much as the flow-control windows allow, and returns the number of bytes sent."""
         sent = 0
         while sent < len(data):
             part = min(self.window_of(stream_id), self.connection.max_outbound_frame_size, len(data) - sent)
@@ -54,7 +54,7 @@ class Client:
         return sent
 
     def receive(self, seconds):
-        """Takes what comes within the time; false when nothing did."""
+        """Processes data that arrives within `seconds`. Returns False if none arrives."""
         self.socket.settimeout(seconds)
         try:
             data = self.socket.recv(1 << 18)
@@ -79,14 +79,14 @@ class Client:
         return True
 
     def wait(self, condition, seconds):
-        """Whether the condition comes true in time."""
+        """Receives until `condition` is true or `seconds` have passed, and returns the condition's value."""
         deadline = time.monotonic() + seconds
         while not condition() and time.monotonic() < deadline:
             self.receive(0.05)
         return condition()
 
     def ask(self, method, path, headers=(), body=b"", seconds=10):
-        """The status of the answer to one request, or none in time."""
+        """Sends one request and returns the response status, or None on timeout."""
         stream_id = self.open(method, path, headers, ends=not body)
         deadline = time.monotonic() + seconds
         sent = 0

@@ -1,4 +1,4 @@
-"""Starts and stops the real `millrace` on a free loopback port and a data directory. `MILLRACE_BIN` names the binary."""
+"""Runs the real `millrace` binary (`MILLRACE_BIN`) on a free loopback port and a data directory."""
 
 import collections
 import ctypes
@@ -68,7 +68,7 @@ def has_io_uring():
 
 
 def memory_bound(server):
-    """What the banner says that a server may have resident, with the connections that it has had."""
+    """Returns the resident memory limit in bytes from the startup banner, plus the allowance for connections so far."""
     said = re.findall(r"in all at most (\d+) MiB, and up to (\d+) KiB for each connection", server.log_path.read_text("utf-8", "replace"))
     assert said, server.log_end()
     mib, kib = map(int, said[-1])
@@ -76,15 +76,15 @@ def memory_bound(server):
 
 
 class Millrace:
-    """One server process. What it prints goes to `DATA.log`, across restarts."""
+    """One server process. Its output is appended to `DATA.log` across restarts."""
 
     def __init__(self, data, driver="auto", arguments=()):
         self.data = pathlib.Path(data)
         self.driver = driver
         self.arguments = list(arguments)
-        # What the process sees beside the environment of this one.
+        # Additional environment variables for the server.
         self.environment = {}
-        # Soft and hard limit of its descriptors, where they are not those of this process.
+        # Soft and hard file descriptor limits, or None to inherit them.
         self.descriptors = None
         self.binary = None
         self.log_path = self.data.with_name(self.data.name + ".log")
@@ -101,7 +101,7 @@ class Millrace:
         return self.process.pid
 
     def start(self):
-        """Returns once `/health` answers. Raises with the log's end when the process ends first."""
+        """Starts the server and waits until `/health` returns 200. Raises an error with the log if it exits first."""
         self.port = free_port()
         self.spawn()
         deadline = time.monotonic() + START_SECONDS_MAX
@@ -137,19 +137,19 @@ class Millrace:
         return self.process is not None and self.process.poll() is None
 
     def kill(self):
-        """`kill -9`: the process gets no chance to finish anything."""
+        """Sends SIGKILL and waits for the process to exit."""
         if self.alive():
             self.process.send_signal(signal.SIGKILL)
         self.process.wait()
 
     def kill_running(self):
-        """The same of a process that must be there: one that has ended by itself is a failure."""
+        """Like `kill`, but raises an error if the process had already exited."""
         self.kill()
         if self.process.returncode != -signal.SIGKILL:
-            raise RuntimeError(f"the server has ended by itself with status {self.process.returncode}:\n{self.log_end()}")
+            raise RuntimeError(f"the server exited unexpectedly with status {self.process.returncode}:\n{self.log_end()}")
 
     def terminate(self):
-        """SIGTERM; returns the exit status."""
+        """Sends SIGTERM and returns the exit status."""
         self.process.send_signal(signal.SIGTERM)
         try:
             return self.process.wait(STOP_SECONDS_MAX)
@@ -158,7 +158,7 @@ class Millrace:
             raise RuntimeError(f"still running {STOP_SECONDS_MAX} s after SIGTERM:\n{self.log_end()}") from None
 
     def begin_to_drain(self):
-        """SIGTERM; returns once `/health` says that the server is stopping. Something has to keep it: an open session."""
+        """Sends SIGTERM and waits until `/health` returns 503. An open session must keep the server running."""
         self.process.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS_MAX
         while time.monotonic() < deadline:
@@ -166,23 +166,23 @@ class Millrace:
                 if raw_http.request(self.target, "GET", "/health", timeout=5).status == 503:
                     return
             except (OSError, raw_http.http.client.HTTPException):
-                pass  # Connected just before it began, and closed as idle: come again.
-        raise RuntimeError(f"it does not begin to stop:\n{self.log_end()}")
+                pass  # The connection opened just before the drain and was closed as idle, so retry.
+        raise RuntimeError(f"the server did not start draining:\n{self.log_end()}")
 
     def resident_bytes(self):
-        """What the process holds in memory now."""
+        """Returns the current resident set size in bytes."""
         for line in pathlib.Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith("VmRSS:"):
                 return int(line.split()[1]) * 1024
         return 0
 
     def cpu_seconds(self):
-        """What the process has spent, in itself and in the kernel."""
+        """Returns the user and system CPU time of the process."""
         fields = pathlib.Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def metric(self, name):
-        """The sum of a metric over all of its labels; `name` may go on with the beginning of them."""
+        """Returns the sum of all samples whose line starts with `name`, which may include a label prefix."""
         page = raw_http.request(self.target, "GET", "/metrics").body.decode()
         values = [line.rsplit(" ", 1)[1] for line in page.splitlines() if line.startswith(name)]
         assert values, f"no metric {name}"

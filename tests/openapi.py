@@ -1,6 +1,6 @@
-"""The document at `/openapi.json` as a judge: whether an answer is one that it describes, and whether a body is one that it permits.
+"""Validates responses and request bodies against the document at `/openapi.json`.
 
-Answers are held to more than the document says to clients: an object may have no key that is not described.
+Responses are checked more strictly than the document requires: an object must not have undocumented keys.
 """
 
 import copy
@@ -15,13 +15,13 @@ import zstandard
 import raw_http
 
 METHODS = ("get", "put", "post", "patch", "delete")
-# What HTTP itself adds. Every other header of an answer has to be in the document.
+# Standard HTTP headers. Every other response header must be in the document.
 HTTP_HEADERS = {"content-type", "content-length", "content-encoding", "transfer-encoding", "connection", "date", "vary", "allow"}
 CORS_HEADERS = ("access-control-",)
 
 
 class Document:
-    """The document of one server."""
+    """The OpenAPI document of one server."""
 
     def __init__(self, target):
         answer = raw_http.request(target, "GET", "/openapi.json")
@@ -43,7 +43,7 @@ class Document:
         return self.value["components"]["schemas"]["Error"]["properties"]["code"]["enum"]
 
     def template(self, path):
-        """The template of a path, its query aside; literal segments win over names. `None` for a path that is none of ours."""
+        """Returns the template that matches `path`, or None. Ignores the query, and prefers literal segments."""
         segments = path.split("?")[0].split("/")
         found = []
         for template in self.value["paths"]:
@@ -51,16 +51,18 @@ class Document:
             if len(parts) == len(segments) and all(p == s or p.startswith("{") for p, s in zip(parts, segments)):
                 found.append((template.count("{"), template))
         best = min(found)[1] if found else None
-        # `/v1/{basin}/{stream}` is for what none of the resources claims.
+        # `/v1/{basin}/{stream}` matches only paths outside the named resources.
         if best == "/v1/{basin}/{stream}" and segments[2] in ("basins", "streams", "metrics", "access-tokens", "locations"):
             return None
         return best
 
     def check(self, method, path, answer):
-        """Fails unless the document describes this answer. Returns `(method, template, status, media type)`, or `None` for what
-        is no operation."""
+        """Asserts that the document describes this response.
+
+        Returns `(method, template, status, media type)`, or None if the request matches no operation.
+        """
         if method == "HEAD":
-            # It is told nowhere but in words: what a GET is answered, without the body.
+            # HEAD is documented only in prose: it returns the GET response without the body.
             assert not answer.body, answer
             return None
         template = self.template(path)
@@ -94,13 +96,13 @@ class Document:
                 jsonschema.validate(int(value) if header["schema"]["type"] == "integer" else value, header["schema"])
 
     def permits(self, method, template, body):
-        """Whether a JSON body is one that the document permits."""
+        """Returns whether the document permits this JSON request body."""
         pointer = ["paths", template, method.lower(), "requestBody", "content", "application/json", "schema"]
         return self.requests(pointer).is_valid(body)
 
 
 class Witness:
-    """Stands before `raw_http.request`: every answer that passes has to be in the document."""
+    """Wraps `raw_http.request`, and checks every response against the document."""
 
     def __init__(self, document, request):
         self.document = document
@@ -114,7 +116,7 @@ class Witness:
 
 
 def plain(answer):
-    """The body without its compression."""
+    """Returns the decompressed body."""
     coding = answer.headers.get("content-encoding")
     if coding == "gzip":
         return gzip.decompress(answer.body)
@@ -124,7 +126,7 @@ def plain(answer):
 
 
 def _closed(value):
-    """The same with every described object closed. Parts of an `allOf` say no `type`, so they stay open."""
+    """Returns a copy that forbids additional properties. Parts of an `allOf` have no `type`, so they stay open."""
     if isinstance(value, list):
         return [_closed(item) for item in value]
     if not isinstance(value, dict):
@@ -136,7 +138,7 @@ def _closed(value):
 
 
 def _validators(document):
-    """Makes validators for the schemas at places in the document."""
+    """Returns a function that creates a validator for the schema at a JSON pointer into the document."""
     resource = referencing.Resource(copy.deepcopy(document), referencing.jsonschema.DRAFT202012)
     registry = referencing.Registry().with_resource("urn:openapi", resource)
     checker = jsonschema.FormatChecker(["date-time"])

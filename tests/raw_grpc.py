@@ -1,4 +1,4 @@
-"""gRPC calls whose bytes are made here: what no client library would send, and zstd, which Python's does not have."""
+"""Raw gRPC calls, for messages that no client library would send and for zstd, which Python's gRPC lacks."""
 
 import socket
 import struct
@@ -17,7 +17,7 @@ def framed(message, flag=PLAIN):
 
 
 def messages(body):
-    """`(flag, message)` of each in a body."""
+    """Yields `(flag, message)` for each message in a body."""
     while body:
         (length,) = struct.unpack(">I", body[1:5])
         yield body[0], body[5 : 5 + length]
@@ -30,7 +30,7 @@ class Answer:
 
     @property
     def status(self):
-        """`grpc-status`, which stands in the head where there is nothing else."""
+        """The `grpc-status`, which is in the headers of a trailers-only response."""
         return int({**self.head, **self.trailers}["grpc-status"])
 
     @property
@@ -39,7 +39,7 @@ class Answer:
 
 
 def call(target, path, body, headers=(), timeout=10):
-    """One call on a connection of its own; its body fits the window that every HTTP/2 connection begins with."""
+    """Makes one call on a new connection. The body must fit in the initial HTTP/2 flow-control window."""
     connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
     answer = Answer()
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as sock:
@@ -54,7 +54,7 @@ def call(target, path, body, headers=(), timeout=10):
         while True:
             received = sock.recv(65536)
             if not received:
-                raise EOFError("the connection ended before the answer did")
+                raise EOFError("the connection closed before the response ended")
             for event in connection.receive_data(received):
                 if isinstance(event, h2.events.ResponseReceived):
                     answer.head = dict(event.headers)

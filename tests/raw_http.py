@@ -1,6 +1,6 @@
-"""S2 over plain sockets: HTTP/1.1 requests, s2s frames and the four protobuf messages, with nothing but the standard library.
+"""An S2 client that uses only the standard library: HTTP/1.1 requests, s2s frames and four protobuf messages.
 
-Written from the wire description alone, so that a mistake of ours in the server cannot hide behind the same mistake here.
+It was written from the protocol description alone, so that it does not share mistakes with the server.
 """
 
 import base64
@@ -39,7 +39,7 @@ def host_and_port(target):
 
 
 def request(target, method, path, headers=None, body=None, timeout=30):
-    """One request on a connection of its own."""
+    """Sends one request on a new connection."""
     host, port = host_and_port(target)
     connection = http.client.HTTPConnection(host, port, timeout=timeout)
     try:
@@ -55,7 +55,7 @@ def request_on(connection, method, path, headers=None, body=None):
 
 
 def segment(name):
-    """A stream name as one path segment."""
+    """Encodes a stream name as one path segment."""
     return urllib.parse.quote(name, safe="")
 
 
@@ -70,7 +70,7 @@ class Account:
         self.target = target
 
     def send(self, method, path, value=None, headers=None, body=None, **options):
-        """`value` goes as JSON; `body` goes as it is."""
+        """Sends a request with `value` encoded as JSON, or with the raw `body`."""
         headers = {"authorization": "Bearer ignored", **(headers or {})}
         if value is not None:
             body = json.dumps(value).encode()
@@ -105,7 +105,7 @@ class Basin(Account):
 
 
 class Stream:
-    """One stream: `path` is its own resource, `/records` below it its data."""
+    """One stream. `path` is its resource, and `path` + `/records` its data."""
 
     def __init__(self, basin, name):
         self.basin = basin
@@ -117,7 +117,7 @@ class Stream:
         return self.basin.send(method, self.path + below, value, headers, body, **options)
 
     def append(self, *bodies, headers=None, **conditions):
-        """Plain text records as JSON; `conditions` are further fields of the input."""
+        """Appends text records as JSON. `conditions` are additional fields of the append input."""
         value = {"records": [{"body": body} for body in bodies], **conditions}
         return self.send("POST", "/records", value, headers)
 
@@ -146,11 +146,11 @@ def command(name, body):
     return {"headers": [["", name]], "body": body}
 
 
-# ---------------------------------------------------------------- a connection held open
+# ---------------------------------------------------------------- streaming exchanges
 
 
 class Conversation:
-    """One HTTP/1.1 exchange whose two bodies are open at the same time, byte by byte."""
+    """A full-duplex HTTP/1.1 exchange with byte-level control over both bodies."""
 
     def __init__(self, target, timeout=30):
         host, port = host_and_port(target)
@@ -187,7 +187,7 @@ class Conversation:
         return self.status
 
     def read_chunk(self):
-        """The next chunk of the response body, or `None` at its end."""
+        """Returns the next chunk of the response body, or None at its end."""
         while b"\r\n" not in self.received:
             self._receive()
         line, self.received = self.received.split(b"\r\n", 1)
@@ -198,14 +198,14 @@ class Conversation:
         return chunk if size else None
 
     def read_rest(self):
-        """All further chunks, joined."""
+        """Returns all remaining chunks, joined."""
         chunks = []
         while (chunk := self.read_chunk()) is not None:
             chunks.append(chunk)
         return b"".join(chunks)
 
     def received_body(self):
-        """The whole body of an answer that has a length, or of one in chunks."""
+        """Returns the whole response body, whether it has a content length or is chunked."""
         if "content-length" not in self.headers:
             return self.read_rest()
         length = int(self.headers["content-length"])
@@ -247,7 +247,7 @@ class Session(Conversation):
         self.send_chunk(frame(payload, flag))
 
     def read_frame(self):
-        """`(flag, payload)` of the next frame, or `None` at the end of the body."""
+        """Returns `(flag, payload)` of the next frame, or None at the end of the body."""
         while True:
             if len(self.frames_received) >= 3:
                 length = int.from_bytes(self.frames_received[:3], "big")
@@ -266,7 +266,7 @@ class Session(Conversation):
         return append_ack(payload)
 
     def read_terminal(self):
-        """`(status, JSON body)`; the response must end right after it."""
+        """Returns `(status, JSON body)` of the terminal frame, which must end the response."""
         flag, payload = self.read_frame()
         assert flag & 0x80, payload
         assert self.read_frame() is None, "a frame follows the terminal frame"
@@ -289,7 +289,7 @@ def terminal(payload):
 
 
 def frames(data):
-    """All frames of a whole body."""
+    """Splits a complete body into `(flag, payload)` frames."""
     found = []
     while data:
         length = int.from_bytes(data[:3], "big")
@@ -346,7 +346,7 @@ class Encoded:
 
 
 def message(data):
-    """`{field: [value, …]}`; varints as int, blocks as bytes."""
+    """Decodes a protobuf message to `{field: [value, ...]}`, with varints as int and blocks as bytes."""
     fields, at = {}, 0
 
     def read_varint():
@@ -381,7 +381,7 @@ def position(data):
 
 def append_ack(data):
     fields = message(data)
-    assert set(fields) == {1, 2, 3}, f"an ack has start, end and tail, always: {fields}"
+    assert set(fields) == {1, 2, 3}, f"an ack must have start, end and tail: {fields}"
     return {"start": position(fields[1][0]), "end": position(fields[2][0]), "tail": position(fields[3][0])}
 
 

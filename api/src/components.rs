@@ -1,14 +1,15 @@
-//! All schemas of the API, by name: those of requests, of answers, of metric sets and of errors.
+//! The OpenAPI schemas of requests, responses, metric sets and errors.
 //!
-//! Requests are described by the very structs that decode them, answers by constructors that stand beside their writers.
-//! Answers name every key they have; they are open to further ones, so that clients made from them survive a newer server.
+//! Request schemas are derived from the structs that decode the requests. Response schemas are written by hand next to
+//! their encoders. They list every key but allow additional keys, so that generated clients keep working with newer
+//! servers.
 
 use serde_json::{Map, Value, json};
 
 use crate::schema::{generator, object, text};
 use crate::{Code, json, usage};
 
-/// The schemas of the API, by name, as they stand below `#/components/schemas`.
+/// Returns the schemas for `#/components/schemas`, by name.
 #[must_use]
 pub fn components() -> Map<String, Value> {
     let mut generator = generator();
@@ -16,18 +17,19 @@ pub fn components() -> Map<String, Value> {
     let mut schemas = generator.take_definitions(true);
     for (name, schema) in json::answer_schemas() {
         let former = schemas.insert(name.to_owned(), schema);
-        assert!(former.is_none(), "two schemas are called {name}");
+        assert!(former.is_none(), "duplicate schema name {name}");
     }
     schemas.insert("MetricSetResponse".to_owned(), usage::response_schema());
     schemas.insert("Error".to_owned(), error());
     schemas
 }
 
-/// What an error says, with one of all codes.
+/// Returns the schema of an error response, which lists every error code.
 fn error() -> Value {
     let codes: Vec<&str> = Code::ALL.iter().map(|code| code.as_str()).collect();
     let mut about = String::from(
-        "What went wrong. `code` is for programs and always comes with the same status; `message` is for people. The codes:\n",
+        "An error response. `code` is machine-readable and always has the same HTTP status. `message` is \
+         human-readable. The codes are:\n",
     );
     for code in Code::ALL {
         about += &format!("\n- `{}` ({}): {}", code.as_str(), code.status(), code.about());
@@ -36,7 +38,7 @@ fn error() -> Value {
         &about,
         [
             ("code", json!({ "type": "string", "enum": codes })),
-            ("message", text("What went wrong and what to do, for people. Its wording may change.")),
+            ("message", text("A human-readable description of the error and how to resolve it. The wording may change.")),
         ],
     )
 }

@@ -1,4 +1,4 @@
-//! The schemas hold what the code has: every code, operation, metric set and interval, and no reference into nothing.
+//! Checks that the schemas cover every error code, operation, metric set and interval, and have no dangling references.
 
 use model::Operation;
 
@@ -49,7 +49,7 @@ fn every_metric_set_and_interval_is_described() {
     check_sets::<StreamSet>(1);
 }
 
-/// A parameter that no parser reads would be taken for an unknown one, which is ignored.
+/// Unknown parameters are ignored, so an invalid value is rejected only if a parser reads the documented parameter.
 #[test]
 fn every_parameter_is_read() {
     type Parse = fn(&str) -> bool;

@@ -1,13 +1,13 @@
-//! zstd and gzip, bounded: what comes out is never larger than the caller allows (s2-wire.md 1.11, 2.4).
+//! zstd and gzip compression. Decompression has an output limit, which protects against decompression bombs.
 
 use std::io::{Read as _, Write as _};
 
 use zstd::zstd_safe;
 
-/// How a body or a frame is compressed.
+/// The compression of a body or frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// Not at all.
+    /// Uncompressed.
     #[default]
     None,
     /// One zstd frame.
@@ -17,7 +17,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// The word in `content-encoding`, if there is one.
+    /// Returns the `content-encoding` value, or `None` for no compression.
     #[must_use]
     pub const fn as_str(self) -> Option<&'static str> {
         match self {
@@ -28,28 +28,30 @@ impl Compression {
     }
 }
 
-/// Compresses payloads with one algorithm, keeping its context from one to the next.
+/// Compresses payloads with one algorithm and reuses its context.
 pub struct Compressor {
     compression: Compression,
-    /// Made at the first payload that needs it: most sessions of small batches never do.
+    /// Created lazily, because most sessions with small batches never need it.
     zstd: Option<zstd::bulk::Compressor<'static>>,
 }
 
 impl Compressor {
-    /// For one session, or for one body.
+    /// Creates a compressor for one session or one body.
     #[must_use]
     pub const fn new(compression: Compression) -> Self {
         Self { compression, zstd: None }
     }
 
-    /// The algorithm, for the flags of what [`Compressor::compress`] returns.
+    /// Returns the algorithm, which the caller needs to flag the output of [`Compressor::compress`].
     #[must_use]
     pub const fn compression(&self) -> Compression {
         self.compression
     }
 
-    /// The compressed form of `parts`, one behind the other; `None` when they should go as they are: no algorithm,
-    /// fewer than [`COMPRESSED_BYTES_MIN`] bytes, or nothing gained.
+    /// Compresses the concatenation of `parts`.
+    ///
+    /// Returns `None` if the payload should be sent uncompressed: compression is off, the payload is smaller than
+    /// [`COMPRESSED_BYTES_MIN`], or it does not shrink.
     pub fn compress(&mut self, parts: &[&[u8]]) -> Option<Vec<u8>> {
         let plain_bytes: usize = parts.iter().map(|p| p.len()).sum();
         if plain_bytes < COMPRESSED_BYTES_MIN {
@@ -75,18 +77,19 @@ impl Compressor {
     }
 }
 
-/// Undoes compressions, keeping its context from one to the next.
+/// Decompresses payloads and reuses its context.
 #[derive(Default)]
 pub struct Decompressor {
-    /// Made at the first zstd payload.
+    /// Created for the first zstd payload.
     zstd: Option<zstd::bulk::Decompressor<'static>>,
 }
 
 impl Decompressor {
-    /// The plain form of `bytes`.
+    /// Decompresses `bytes`.
     ///
     /// # Errors
-    /// When they are damaged or more than `bytes_max` would come out: a text for the client.
+    ///
+    /// Returns a message for the client if the input is corrupt or the output would exceed `bytes_max`.
     pub fn decompress(
         &mut self,
         compression: Compression,
@@ -101,11 +104,13 @@ impl Decompressor {
         }
     }
 
-    /// The same, for a document with a limit of its own: `is_enough` looks at what comes out of gzip, piece by piece, and
-    /// ends it where nobody will read on. zstd is over before it pays to look.
+    /// Decompresses `bytes`, stopping early when `should_stop` returns true for a piece of the output.
+    ///
+    /// Only gzip stops early. zstd is fast enough that the check would not save time.
     ///
     /// # Errors
-    /// As [`Decompressor::decompress`].
+    ///
+    /// The same as [`Decompressor::decompress`].
     pub fn decompress_until(
         &mut self,
         compression: Compression,
@@ -119,8 +124,8 @@ impl Decompressor {
         }
     }
 
-    /// One call with all the room there may be: unlike streaming, it needs no window, whose size a hostile frame
-    /// could set to 128 MiB.
+    /// Decompresses in one call into a buffer of the final or maximum size. Unlike streaming, this allocates no window,
+    /// whose size a hostile frame could set to 128 MiB.
     fn unzstd(&mut self, bytes: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
         let mut plain = Vec::with_capacity(match announced_bytes(bytes) {
             Some(announced) => usize::try_from(announced).ok().filter(|n| *n <= bytes_max).ok_or(TOO_LARGE)?,
@@ -130,7 +135,7 @@ impl Decompressor {
             self.zstd = zstd::bulk::Decompressor::new().ok();
         }
         let zstd = self.zstd.as_mut().ok_or(ZSTD_DAMAGED)?;
-        // Too small a room is not told from damage: it takes a frame that hid or belied its size.
+        // A full buffer is reported like corruption. It occurs only if the frame omits or misstates its size.
         zstd.decompress_to_buffer(bytes, &mut plain).map_err(|_| ZSTD_DAMAGED)?;
         if plain.len() < plain.capacity() / 2 {
             plain.shrink_to_fit();
@@ -139,7 +144,7 @@ impl Decompressor {
     }
 }
 
-/// The plain size that a single zstd frame announces.
+/// Returns the uncompressed size from the header, if `bytes` is a single zstd frame that declares one.
 fn announced_bytes(bytes: &[u8]) -> Option<u64> {
     let first_frame_bytes = zstd_safe::find_frame_compressed_size(bytes).ok()?;
     if first_frame_bytes != bytes.len() {
@@ -176,7 +181,7 @@ fn gunzip_until(
         if plain.len() > bytes_max {
             return Err(TOO_LARGE);
         }
-        // A small document is not looked at twice.
+        // Do not scan a small document, which the caller is about to parse anyway.
         if piece < PIECE_BYTES || is_enough(&plain[seen_bytes..]) {
             return Ok(plain);
         }
@@ -184,15 +189,15 @@ fn gunzip_until(
     }
 }
 
-/// What comes out between two looks at it.
+/// Bytes of output between two calls of `should_stop`.
 const PIECE_BYTES: usize = 256 << 10;
 /// Payloads smaller than this are never compressed.
 pub const COMPRESSED_BYTES_MIN: usize = 1024;
-/// Batches are compressed while a client waits, so the fastest regular level.
+/// The fastest regular level, because a client waits while a batch is compressed.
 const ZSTD_LEVEL: i32 = 1;
 const TOO_LARGE: &str = "decompressed payload exceeds the limit";
-const ZSTD_DAMAGED: &str = "zstd: the payload is damaged or exceeds the limit";
-const GZIP_DAMAGED: &str = "gzip: the payload is damaged";
+const ZSTD_DAMAGED: &str = "zstd: the payload is corrupt or exceeds the limit";
+const GZIP_DAMAGED: &str = "gzip: the payload is corrupt";
 
 #[cfg(test)]
 mod tests {

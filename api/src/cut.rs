@@ -1,22 +1,24 @@
-//! Cuts a body that arrives in chunks into frames that begin with their length.
+//! Splits a body that arrives in chunks into length-prefixed frames.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::status::ApiError;
 
-/// Holds at most one unfinished frame and one chunk, provided that the caller takes all frames before it pushes the next
-/// chunk. A frame that lies in one chunk is handed on without a copy.
+/// An incremental splitter of length-prefixed frames.
+///
+/// It buffers at most one partial frame and one chunk, provided that the caller takes all frames before pushing the
+/// next chunk. A frame that lies within one chunk is returned without copying.
 #[derive(Default)]
 pub(crate) struct Cutter {
-    /// What is left of the last chunk.
+    /// The unconsumed part of the last chunk.
     chunk: Bytes,
-    /// The beginning of a frame that spans chunks. Invariant: shorter than its frame; when it is not empty between
-    /// calls, `chunk` was used up.
+    /// The start of a frame that spans chunks. Invariant: it is shorter than the frame, and if it is not empty between
+    /// calls, `chunk` has been consumed.
     partial: BytesMut,
 }
 
 impl Cutter {
-    /// Takes the next chunk of the body.
+    /// Adds the next chunk of the body.
     pub(crate) fn push(&mut self, chunk: Bytes) {
         if self.chunk.is_empty() {
             self.chunk = chunk;
@@ -25,17 +27,18 @@ impl Cutter {
         }
     }
 
-    /// Whether the body may end here.
+    /// Returns true at a frame boundary, where the body may end.
     pub(crate) fn is_between_frames(&self) -> bool {
         self.chunk.is_empty() && self.partial.is_empty()
     }
 
-    /// Bytes of memory that it keeps.
+    /// Returns the number of buffered bytes.
     pub(crate) fn held_bytes(&self) -> usize {
         self.chunk.len() + self.partial.capacity()
     }
 
-    /// The bytes of the next whole frame. `frame_bytes` tells from its first `head_bytes` how long a frame is.
+    /// Returns the next complete frame, if any. `frame_bytes` computes a frame's length from its first `head_bytes`
+    /// bytes.
     pub(crate) fn cut(
         &mut self,
         head_bytes: usize,
@@ -52,7 +55,7 @@ impl Cutter {
         }
         self.gather(head_bytes);
         let Some(frame_bytes) = frame_bytes(&self.partial)? else { return Ok(None) };
-        // Room grows with what arrives, not with what is announced: a few bytes must not cost 2 MiB.
+        // Grow the buffer with the received data, not the declared length, so that a few bytes cannot allocate 2 MiB.
         self.gather(frame_bytes);
         if self.partial.len() < frame_bytes {
             return Ok(None);
@@ -60,7 +63,7 @@ impl Cutter {
         Ok(Some(std::mem::take(&mut self.partial).freeze()))
     }
 
-    /// Moves bytes of the chunk to `partial` until that has `bytes`, or the chunk is used up.
+    /// Moves bytes from `chunk` to `partial` until `partial` has `bytes` bytes or `chunk` is empty.
     fn gather(&mut self, bytes: usize) {
         let missing = bytes.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.extend_from_slice(&self.chunk.split_to(missing));

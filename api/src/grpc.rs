@@ -1,7 +1,8 @@
-//! The gRPC face: package `s2.v1alpha` (s2-wire.md 5; docs/grpc.md).
+//! Codecs for the gRPC API, package `s2.v1alpha` (docs/reference/grpc-api.md).
 //!
-//! Control-plane messages are prost's and are turned into the same values as their JSON forms. Records are not decoded
-//! into objects: an input's records stay where they arrived, and what is read is what is stored, with other tags.
+//! Control-plane messages are decoded by prost and converted to the same values as their JSON forms. Records are not
+//! decoded into objects: appended records stay in the request buffer, and read responses are the stored bytes with
+//! rewritten field tags.
 
 pub mod append;
 pub mod config;
@@ -18,22 +19,24 @@ pub use self::strict::decode_strict;
 use crate::query::ListQuery;
 use crate::status::{ApiError, Code};
 
-/// The messages, as `proto/s2/v1alpha/s2.proto` defines them.
+/// The message types generated from `proto/s2/v1alpha/s2.proto`.
 #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all, reason = "generated")]
 pub mod v1alpha {
     include!(concat!(env!("OUT_DIR"), "/s2.v1alpha.rs"));
 }
 
-/// A `google.protobuf.FileDescriptorSet` of the package and what it imports.
+/// An encoded `google.protobuf.FileDescriptorSet` of the package and its imports.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Most bytes of a message without records, and of the body of a REST request without.
+/// Maximum size in bytes of a gRPC message or REST request body that carries no records.
 pub const CONTROL_BYTES_MAX: usize = 64 << 10;
 
-/// Decodes a message without records.
+/// Decodes a message that carries no records.
 ///
 /// # Errors
-/// 400 `bad_proto`, also when there is more than any such message needs: each field of it may become an object.
+///
+/// 400 `bad_proto` if the message is malformed or exceeds [`CONTROL_BYTES_MAX`]. The limit matters because every field
+/// may cause an allocation.
 pub fn decode<M: prost::Message + Default>(bytes: bytes::Bytes) -> Result<M, ApiError> {
     if bytes.len() > CONTROL_BYTES_MAX {
         return Err(ApiError::new(Code::BadProto, "the message is too large: at most 64 KiB"));
@@ -41,26 +44,29 @@ pub fn decode<M: prost::Message + Default>(bytes: bytes::Bytes) -> Result<M, Api
     M::decode(bytes).map_err(|error| ApiError::new(Code::BadProto, error.to_string()))
 }
 
-/// A basin's name out of a message.
+/// Parses a basin name from a message field.
 ///
 /// # Errors
-/// 422 `invalid`.
+///
+/// 422 `invalid` if the name is invalid.
 pub fn basin_name(name: &str) -> Result<BasinName, ApiError> {
     BasinName::try_from(name).map_err(bad_name)
 }
 
-/// A stream's name out of a message.
+/// Parses a stream name from a message field.
 ///
 /// # Errors
-/// 422 `invalid`.
+///
+/// 422 `invalid` if the name is invalid.
 pub fn stream_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::try_from(name).map_err(bad_name)
 }
 
-/// A page of a listing; `prefix_of` checks the names.
+/// Builds the query for one page of a listing. `parse_prefix` validates the names.
 ///
 /// # Errors
-/// 400 `bad_query`.
+///
+/// 400 `bad_query` if `prefix` or `start_after` is invalid.
 pub fn list_query(
     (prefix, start_after): (&str, &str),
     limit: Option<u64>,

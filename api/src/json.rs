@@ -1,4 +1,4 @@
-//! Bodies in JSON: what clients send and what they get (s2-wire.md 1.6-1.8).
+//! JSON request and response bodies (docs/reference/s2-compatibility.md).
 
 mod ahead;
 mod append;
@@ -39,7 +39,7 @@ use serde_json::Value;
 
 use crate::status::{ApiError, Code};
 
-/// Registers the bodies that clients send, by the structs that decode them.
+/// Registers the request schemas, which are derived from the structs that decode the requests.
 pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
     generator.subschema_for::<request::CreateBasinJson>();
     generator.subschema_for::<request::EnsureBasinJson>();
@@ -47,11 +47,11 @@ pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
     generator.subschema_for::<patch::BasinPatchJson>();
     generator.subschema_for::<patch::StreamPatchJson>();
     generator.subschema_for::<token::IssueJson>();
-    // What listings show; what they take is said more narrowly, by the kind of names.
+    // Listings return this general resource set. Requests use narrower schemas for each kind of name.
     generator.subschema_for::<token::SetJson>();
 }
 
-/// What clients get, and the two bodies that are decoded by hand.
+/// Returns the hand-written schemas: all responses, and the two request bodies that have custom decoders.
 pub(crate) fn answer_schemas() -> Vec<(&'static str, Value)> {
     let mut schemas = vec![
         ("AppendInput", append::input_schema()),
@@ -67,7 +67,7 @@ pub(crate) fn answer_schemas() -> Vec<(&'static str, Value)> {
     schemas
 }
 
-/// What text that is not the JSON it should be means; serde_json says where it went wrong.
+/// Converts a parse error, whose message includes the position, to 400 `bad_json`.
 fn bad_json(error: serde_json::Error) -> ApiError {
     ApiError::new(Code::BadJson, error.to_string())
 }

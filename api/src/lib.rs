@@ -1,7 +1,8 @@
-//! The S2 wire, and nothing else: bytes and header strings in, `model` values out, and back (s2-wire.md 1-4).
+//! Wire formats of the S2 API: conversion between bytes or header strings and `model` values
+//! (docs/reference/s2-compatibility.md).
 //!
-//! Pure: no IO, no clock, no randomness, no async. Whatever bytes come in, the answer is a value or an
-//! [`ApiError`], never a panic; whatever is decoded is bounded by the limits in `model::limits`.
+//! The crate is pure: it has no I/O, clock, randomness or async code. Any input yields a value or an [`ApiError`],
+//! never a panic, and all decoded data is bounded by `model::limits`.
 
 mod components;
 pub mod compression;
@@ -25,22 +26,22 @@ pub use compression::Compression;
 pub use status::{ApiError, Code};
 pub use text::Format;
 
-/// What must hold for an append to happen (s2-wire.md 4.3).
+/// The preconditions of an append.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AppendConditions {
-    /// The number the first record must get.
+    /// The sequence number that the first record must receive.
     pub match_seq_num: Option<u64>,
-    /// The token that must be in force.
+    /// The expected fencing token of the stream.
     pub fencing_token: Option<FencingToken>,
 }
 
-/// The answer to an append that became durable.
+/// The acknowledgement of a durable append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendAck {
-    /// The first record.
+    /// The position of the first record.
     pub start: Position,
-    /// The number behind the last record, and the last record's timestamp. Invariant: `start <= end`.
+    /// The sequence number after the last record, and that record's timestamp. Invariant: `start <= end`.
     pub end: Position,
-    /// The stream's tail when the answer was made. Invariant: `end <= tail`.
+    /// The stream's tail at the time of the acknowledgement. Invariant: `end <= tail`.
     pub tail: Position,
 }

@@ -1,12 +1,12 @@
-//! Which kind of request this is and how it wants its answer, from header values (s2-wire.md 1.4, 1.5, 1.11).
+//! HTTP content negotiation: selects the request kind, response format and compression from header values.
 //!
-//! Only the first media type of a list counts; what cannot be parsed counts as absent.
+//! Only the first media type of a list is considered. A value that cannot be parsed is treated as absent.
 
 use crate::compression::{COMPRESSED_BYTES_MIN, Compression};
 use crate::status::{ApiError, Code};
 use crate::text::Format;
 
-/// How a unary body is encoded.
+/// The encoding of a unary request or response body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wire {
     /// `application/json`
@@ -15,33 +15,33 @@ pub enum Wire {
     Proto,
 }
 
-/// What GET records asks for.
+/// The protocol of a read request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadKind {
-    /// A session of frames.
+    /// A streaming session of s2s frames.
     S2s,
     /// Server-sent events.
     Sse,
-    /// One answer.
+    /// A single response.
     Unary(Wire),
 }
 
-/// What POST records brings.
+/// The protocol of an append request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendKind {
-    /// A session of frames.
+    /// A streaming session of s2s frames.
     S2s,
-    /// One batch.
+    /// A single batch.
     Unary {
         /// Encoding of the request.
         input: Wire,
-        /// Encoding of the answer.
+        /// Encoding of the response.
         output: Wire,
     },
 }
 
 impl Wire {
-    /// The `content-type` of an answer.
+    /// Returns the `content-type` of a response in this encoding.
     #[must_use]
     pub const fn content_type(self) -> &'static str {
         match self {
@@ -51,10 +51,11 @@ impl Wire {
     }
 }
 
-/// The `s2-format` header.
+/// Parses the `s2-format` header.
 ///
 /// # Errors
-/// 400 `bad_header`.
+///
+/// 400 `bad_header` if the format is unknown.
 pub fn format(header: Option<&str>) -> Result<Format, ApiError> {
     match header.map(str::trim) {
         None | Some("raw" | "json") => Ok(Format::Raw),
@@ -63,7 +64,7 @@ pub fn format(header: Option<&str>) -> Result<Format, ApiError> {
     }
 }
 
-/// What GET records asks for, by `content-type` and `accept`.
+/// Selects the protocol of a read from `content-type` and `accept`.
 #[must_use]
 pub fn read_kind(content_type: Option<&str>, accept: Option<&str>) -> ReadKind {
     if media_type(content_type) == MediaType::S2s {
@@ -76,10 +77,11 @@ pub fn read_kind(content_type: Option<&str>, accept: Option<&str>) -> ReadKind {
     }
 }
 
-/// What POST records brings, by `content-type` and `accept`.
+/// Selects the protocol of an append from `content-type` and `accept`.
 ///
 /// # Errors
-/// 400 `bad_json` when the content type is missing or none of ours.
+///
+/// 400 `bad_json` if the content type is missing or unsupported.
 pub fn append_kind(content_type: Option<&str>, accept: Option<&str>) -> Result<AppendKind, ApiError> {
     let input = match media_type(content_type) {
         MediaType::S2s => return Ok(AppendKind::S2s),
@@ -94,10 +96,11 @@ pub fn append_kind(content_type: Option<&str>, accept: Option<&str>) -> Result<A
     Ok(AppendKind::Unary { input, output })
 }
 
-/// Checks the content type of a control-plane body that must be there (POST, PATCH).
+/// Returns the required body of a control-plane POST or PATCH after checking its content type.
 ///
 /// # Errors
-/// 400 `bad_json` unless it is JSON.
+///
+/// 400 `bad_json` if the content type is not JSON.
 pub fn required_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&'a [u8], ApiError> {
     match media_type(content_type) {
         MediaType::Json => Ok(body),
@@ -105,10 +108,11 @@ pub fn required_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&
     }
 }
 
-/// The control-plane body of a PUT: empty when no content type was given, whatever the bytes.
+/// Returns the optional body of a control-plane PUT. Without a content type, the body is treated as empty.
 ///
 /// # Errors
-/// 400 `bad_json` when another content type than JSON was given.
+///
+/// 400 `bad_json` if a content type other than JSON is given.
 pub fn optional_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&'a [u8], ApiError> {
     match content_type {
         None => Ok(&[]),
@@ -116,7 +120,8 @@ pub fn optional_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&
     }
 }
 
-/// Compression of a session's frames, by `accept-encoding`: any zstd, else any gzip, but for those with `q=0`.
+/// Selects the compression of a session's frames from `accept-encoding`. Prefers zstd to gzip regardless of weight, but
+/// skips codings with `q=0`.
 #[must_use]
 pub fn session_compression(accept_encoding: Option<&str>) -> Compression {
     let accepts = |name: &str| codings(accept_encoding).any(|(coding, q)| coding.eq_ignore_ascii_case(name) && q > 0);
@@ -129,7 +134,8 @@ pub fn session_compression(accept_encoding: Option<&str>) -> Compression {
     }
 }
 
-/// Compression of a unary answer of `body_len` bytes, by `accept-encoding`: the coding liked best, zstd on a tie.
+/// Selects the compression of a unary response of `body_len` bytes from `accept-encoding`. The highest weight wins, and
+/// zstd wins a tie.
 #[must_use]
 pub fn unary_compression(accept_encoding: Option<&str>, body_len: usize) -> Compression {
     if body_len <= COMPRESSED_BYTES_MIN {
@@ -152,10 +158,11 @@ pub fn unary_compression(accept_encoding: Option<&str>, body_len: usize) -> Comp
     }
 }
 
-/// Compression of a unary request, by `content-encoding`.
+/// Parses the `content-encoding` of a unary request.
 ///
 /// # Errors
-/// 400 `bad_header` for a coding we do not know.
+///
+/// 400 `bad_header` if the coding is unsupported.
 pub fn content_encoding(header: Option<&str>) -> Result<Compression, ApiError> {
     let coding = header.unwrap_or_default().trim();
     for (name, compression) in [
@@ -171,7 +178,7 @@ pub fn content_encoding(header: Option<&str>) -> Result<Compression, ApiError> {
     Err(ApiError::new(Code::BadHeader, "Invalid header `content-encoding`: expected `gzip` or `zstd`"))
 }
 
-/// The media types that mean something to us.
+/// The media types that the API distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MediaType {
     S2s,
@@ -197,7 +204,7 @@ fn media_type(header: Option<&str>) -> MediaType {
     }
 }
 
-/// Whether this is `application/*+json`.
+/// Returns true for `application/*+json`.
 fn is_json_suffixed(media_type: &str) -> bool {
     let lower = media_type.to_ascii_lowercase();
     lower.strip_prefix("application/").and_then(|subtype| subtype.strip_suffix("+json")).is_some_and(|s| !s.is_empty())
@@ -207,7 +214,7 @@ fn json_expected() -> ApiError {
     ApiError::new(Code::BadJson, "Expected request with `Content-Type: application/json`")
 }
 
-/// (coding, q in thousandths) of an `accept-encoding` list; a q that cannot be parsed counts as 1.
+/// Parses `accept-encoding` into pairs of coding and weight in thousandths. An invalid weight counts as 1.
 fn codings(header: Option<&str>) -> impl Iterator<Item = (&str, u32)> {
     header.unwrap_or_default().split(',').map(|item| {
         let mut parts = item.split(';').map(str::trim);
@@ -217,7 +224,8 @@ fn codings(header: Option<&str>) -> impl Iterator<Item = (&str, u32)> {
     })
 }
 
-/// `0.25` as 250: a digit, a point and at most three digits, as RFC 9110 says; anything else counts as 1.
+/// Parses a weight into thousandths, for example `0.25` into 250. RFC 9110 allows at most three decimals. An invalid
+/// weight counts as 1.
 fn thousandths(q: &str) -> u32 {
     let (whole, fraction) = q.split_once('.').unwrap_or((q, ""));
     let is_number = |s: &str| s.bytes().all(|b| b.is_ascii_digit());

@@ -1,7 +1,7 @@
-//! The messages of `s2.v1`, by hand (s2-wire.md 2.8): an input's records stay where they arrived.
+//! Hand-written, zero-copy protobuf codec for the `s2.v1` messages.
 //!
-//! Decoding accepts what protobuf accepts: fields in any order, unknown fields, the last of a repeated scalar. Only
-//! a record whose headers do not stand in one run costs a copy of the input.
+//! Decoded records point into the input buffer. The decoder accepts any valid encoding: fields in any order, unknown
+//! fields, and repeated scalars (the last wins). The input is copied only if a record has non-adjacent headers.
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
@@ -13,21 +13,22 @@ use model::{Batch, BatchBuilder, FencingToken, InvalidBatch, Position};
 use crate::status::{ApiError, Code};
 use crate::{AppendAck, AppendConditions};
 
-/// Decodes an `AppendInput`; the batch's spans point into `input`.
+/// Decodes an `AppendInput`. The batch's spans point into `input`.
 ///
 /// # Errors
-/// 400 `bad_proto` when it is not one; 422 `invalid` when it breaks a limit.
+///
+/// 400 `bad_proto` if the message is malformed, or 422 `invalid` if it exceeds a limit.
 pub fn append_input(input: Bytes) -> Result<(Batch, AppendConditions), ApiError> {
     match decode_in_place(&input)? {
         Decoded::Input(batch, conditions) => Ok((batch, conditions)),
         Decoded::Scattered => match decode_in_place(&Bytes::from(gathered(&input)?))? {
             Decoded::Input(batch, conditions) => Ok((batch, conditions)),
-            Decoded::Scattered => unreachable!("headers were just put in one run"),
+            Decoded::Scattered => unreachable!("the headers were just made adjacent"),
         },
     }
 }
 
-/// Encodes an `AppendAck`, with all three positions always.
+/// Encodes an `AppendAck`. All three positions are always present.
 #[must_use]
 pub fn append_ack(ack: &AppendAck) -> Vec<u8> {
     let mut out = Vec::with_capacity(3 * (2 + 2 * 11));
@@ -63,19 +64,20 @@ pub fn decode_append_ack(bytes: &[u8]) -> Result<AppendAck, ApiError> {
     Ok(ack)
 }
 
-/// A `ReadBatch`, borrowed from its bytes.
+/// A `ReadBatch` that borrows from its encoded bytes.
 #[derive(Debug, Clone)]
 pub struct ReadBatch<'a> {
-    /// The records, decoded as they are walked.
+    /// The records, which are decoded lazily.
     pub records: StoredRecords<'a>,
-    /// The stream's tail, if the server said it.
+    /// The stream's tail, if the server sent it.
     pub tail: Option<Position>,
 }
 
-/// Decodes a `ReadBatch` whose records stand before its tail, as every server writes it.
+/// Decodes a `ReadBatch` whose records precede its tail, which is the order that all servers write.
 ///
 /// # Errors
-/// 400 `bad_proto`.
+///
+/// 400 `bad_proto` if the message is malformed.
 pub fn decode_read_batch(bytes: &[u8]) -> Result<ReadBatch<'_>, ApiError> {
     let mut fields = Fields::new(bytes);
     let mut run_bytes = 0;
@@ -95,7 +97,7 @@ pub fn decode_read_batch(bytes: &[u8]) -> Result<ReadBatch<'_>, ApiError> {
 pub struct AppendRecord<'a> {
     /// The client's timestamp.
     pub timestamp: Option<u64>,
-    /// (name, value), in order.
+    /// The headers as (name, value) pairs, in order.
     pub headers: &'a [(&'a [u8], &'a [u8])],
     /// The body.
     pub body: &'a [u8],
@@ -125,7 +127,7 @@ pub fn encode_append_input(records: &[AppendRecord<'_>], conditions: &AppendCond
         varint::push(&mut out, match_seq_num);
     }
     if let Some(token) = &conditions.fencing_token {
-        // Explicit presence: the empty token is a condition too.
+        // The field has explicit presence, because an empty token is also a condition.
         out.push(FENCING_TOKEN);
         varint::push(&mut out, token.as_str().len() as u64);
         out.extend_from_slice(token.as_str().as_bytes());
@@ -135,7 +137,7 @@ pub fn encode_append_input(records: &[AppendRecord<'_>], conditions: &AppendCond
 
 impl From<Malformed> for ApiError {
     fn from(_: Malformed) -> Self {
-        bad_proto("the message is cut off or a field has the wrong type")
+        bad_proto("the message is truncated or a field has the wrong type")
     }
 }
 
@@ -149,12 +151,14 @@ pub(crate) fn push_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 enum Decoded {
     Input(Batch, AppendConditions),
-    /// The headers of some record do not stand in one run.
+    /// A record has non-adjacent headers.
     Scattered,
 }
 
-/// Decodes without moving a byte. What is not protobuf is reported before what breaks a limit, wherever each stands,
-/// as if decoding came first; but for a record too many, which ends it.
+/// Decodes without copying.
+///
+/// A malformed message takes precedence over an exceeded limit, regardless of position, as if decoding had finished
+/// before validation. The exception is the record count limit, which stops decoding immediately.
 fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
     let mut builder = BatchBuilder::new(input.clone());
     let mut match_seq_num = None;
@@ -163,7 +167,7 @@ fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
     let mut records_count = 0;
     for field in Fields::new(input) {
         match field? {
-            // What stands behind is not looked at.
+            // Stop at the limit without scanning the rest.
             (1, Value::Bytes(..)) if records_count == BATCH_RECORDS_MAX => return Err(too_many_records()),
             (1, Value::Bytes(record, start)) => {
                 records_count += 1;
@@ -191,7 +195,7 @@ fn decode_in_place(input: &Bytes) -> Result<Decoded, ApiError> {
     }
 }
 
-/// Where the parts of one record are, as offsets into the whole input.
+/// The fields of one record. Spans are offsets into the whole input.
 #[derive(Debug, Clone, Copy, Default)]
 struct Located {
     timestamp: Option<u64>,
@@ -200,7 +204,7 @@ struct Located {
 }
 
 impl Located {
-    /// Finds the parts of `record`, which begins at `base`; `None` when its headers do not stand in one run.
+    /// Scans `record`, which starts at offset `base`. Returns `None` if its headers are not adjacent.
     fn find(record: &[u8], base: usize) -> Result<Option<Self>, ApiError> {
         let mut located = Self::default();
         let mut headers: Option<(usize, usize)> = None;
@@ -230,7 +234,8 @@ impl Located {
         builder.push(self.timestamp, self.headers, self.body)
     }
 
-    /// Whether the headers decode at all; a batch builder's refusal does not tell that from a broken limit.
+    /// Checks that the headers are well-formed. The batch builder's error does not distinguish this from an exceeded
+    /// limit.
     fn check_headers(&self, input: &[u8]) -> Result<(), ApiError> {
         for field in Fields::new(self.headers.of(input)) {
             match field? {
@@ -242,7 +247,7 @@ impl Located {
     }
 }
 
-/// The same input with the headers of each record in one run; unknown fields are left out.
+/// Re-encodes the input so that the headers of each record are adjacent. Unknown record fields are dropped.
 fn gathered(input: &[u8]) -> Result<Vec<u8>, ApiError> {
     let mut out = Vec::with_capacity(input.len());
     let mut fields = Fields::new(input);
@@ -275,7 +280,7 @@ fn gather_record(record: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Calls `each` with every field of this number, tag and all.
+/// Calls `each` with the encoded bytes, including the tag, of every field with this number.
 fn for_fields(message: &[u8], number: u32, mut each: impl FnMut(&[u8])) -> Result<(), Malformed> {
     let mut fields = Fields::new(message);
     loop {
@@ -316,7 +321,7 @@ fn bad_proto(why: &str) -> ApiError {
     ApiError::new(Code::BadProto, format!("failed to decode Protobuf message: {why}"))
 }
 
-/// Bytes of a bytes field, which is left out when empty.
+/// Returns the encoded size of a bytes field. An empty field is omitted.
 const fn field_bytes(len: usize) -> usize {
     if len == 0 { 0 } else { 1 + varint::len(len as u64) + len }
 }

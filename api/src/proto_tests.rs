@@ -1,10 +1,10 @@
-//! Inputs decode to what protobuf says, in place when they can; acks and batches read back.
+//! Tests of protobuf input decoding, in place where possible, and of ack and batch round trips.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a decoded batch holds, by value.
+/// An owned record: timestamp, headers and body.
 type Plain = (Option<u64>, Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
 
 fn plain(batch: &Batch) -> Vec<Plain> {
@@ -14,7 +14,7 @@ fn plain(batch: &Batch) -> Vec<Plain> {
 }
 
 fn code(result: Result<(Batch, AppendConditions), ApiError>) -> Option<Code> {
-    result.expect_err("refused").code()
+    result.expect_err("rejected").code()
 }
 
 fn records() -> impl Strategy<Value = Vec<Plain>> {
@@ -100,7 +100,7 @@ fn an_input_is_decoded_in_place() {
 #[test]
 fn odd_but_legal_inputs_are_understood() {
     let header = |name: &[u8]| [&[0x12, 3, 0x0a, 1], name].concat();
-    // Body, a header, two timestamps of which the last counts, an unknown field, a header, the body again.
+    // In order: a body, a header, two timestamps (the last wins), an unknown field, a header, and a second body.
     let record =
         [&[0x1a, 1, b'x'][..], &header(b"a"), &[0x08, 1, 0x08, 2], &[0x7a, 1, 0], &header(b"b"), &[0x1a, 1, b'y']]
             .concat();
@@ -129,13 +129,13 @@ fn what_is_wrong_gets_its_code() {
         ("a header without a name that is no command", vec![0x0a, 2, 0x12, 0], Code::Invalid),
         ("too many records", record.repeat(1001), Code::Invalid),
         (
-            "too many records, behind which nothing is looked at",
+            "too many records, followed by unparsed garbage",
             [&record.repeat(1001)[..], &[0x0a]].concat(),
             Code::Invalid,
         ),
-        ("as many as may be, and then no protobuf", [&record.repeat(1000)[..], &[0x0a]].concat(), Code::BadProto),
+        ("the maximum number of records, followed by garbage", [&record.repeat(1000)[..], &[0x0a]].concat(), Code::BadProto),
         (
-            "too many scattered records, and then no protobuf",
+            "too many scattered records, followed by garbage",
             [&scattered.repeat(1001)[..], &[0x0a]].concat(),
             Code::Invalid,
         ),

@@ -1,4 +1,4 @@
-//! Query strings of listings and reads (s2-wire.md 1.3, 1.10). Unknown parameters are ignored.
+//! Query string parsing for listings and reads. Unknown parameters are ignored.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,10 +11,10 @@ use serde_json::json;
 use crate::schema::{self, Names, Parameter, boolean};
 use crate::status::{ApiError, Code};
 
-/// Where a read starts.
+/// The start position of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadStart {
-    /// At this number.
+    /// At this sequence number.
     SeqNum(u64),
     /// At the first record with this timestamp or a later one.
     Timestamp(u64),
@@ -22,39 +22,40 @@ pub enum ReadStart {
     TailOffset(u64),
 }
 
-/// A read as asked for.
+/// The parameters of a read request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadQuery {
-    /// Where to start; the tail when nothing was said.
+    /// The start position. Default: the tail.
     pub start: ReadStart,
-    /// Beyond the tail means at the tail.
+    /// If true, a start beyond the tail is moved to the tail.
     pub clamp: bool,
-    /// Most records.
+    /// Maximum number of records.
     pub count: Option<u64>,
-    /// Most metered bytes.
+    /// Maximum metered bytes.
     pub bytes: Option<u64>,
-    /// Stop before the first record with this timestamp or a later one. A timestamp start is below it.
+    /// Exclusive upper bound on record timestamps. It is greater than a timestamp `start`.
     pub until: Option<u64>,
-    /// How long to wait for records, in seconds.
+    /// Time to wait for records, in seconds.
     pub wait_secs: Option<u32>,
 }
 
-/// A page of a listing as asked for.
+/// The parameters of one page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListQuery {
-    /// Only names that begin so.
+    /// Lists only names with this prefix.
     pub prefix: NamePrefix,
-    /// Only names behind this one.
+    /// Lists only names that sort after this value.
     pub start_after: NamePrefix,
-    /// Most items: 1 to `LIST_ITEMS_MAX`.
+    /// Maximum number of items, from 1 to `LIST_ITEMS_MAX`.
     pub limit: usize,
 }
 
 impl ReadQuery {
-    /// From the query string, without its `?`.
+    /// Parses a query string, without the leading `?`.
     ///
     /// # Errors
-    /// 400 `bad_query` when a value is malformed or given twice; 422 `invalid` when values contradict each other.
+    ///
+    /// 400 `bad_query` if a value is malformed or duplicated, or 422 `invalid` if values conflict.
     pub fn parse(query: &str) -> Result<Self, ApiError> {
         let (mut seq_num, mut timestamp, mut tail_offset) = (None, None, None);
         let (mut clamp, mut count, mut bytes, mut until, mut wait_secs) = (None, None, None, None, None);
@@ -81,10 +82,11 @@ impl ReadQuery {
         Self { start, clamp: clamp.unwrap_or(false), count, bytes, until, wait_secs }.checked()
     }
 
-    /// The same, unless its values contradict each other.
+    /// Checks that the values are consistent.
     ///
     /// # Errors
-    /// 422 `invalid`.
+    ///
+    /// 422 `invalid` if the start timestamp is not before `until`.
     pub fn checked(self) -> Result<Self, ApiError> {
         match (self.start, self.until) {
             (ReadStart::Timestamp(timestamp), Some(until)) if timestamp >= until => {
@@ -94,14 +96,15 @@ impl ReadQuery {
         }
     }
 
-    /// The parameters that [`ReadQuery::parse`] knows.
+    /// Describes the parameters of [`ReadQuery::parse`] for OpenAPI.
     #[must_use]
     pub fn parameters() -> Vec<Parameter> {
         let u64 = || schema::u64("A number.");
         vec![
             Parameter::optional(
                 "seq_num",
-                "Start at this number. At most one start may be given; without one a read starts at the tail.",
+                "Start at this sequence number. At most one start parameter may be given. The default start is \
+                 the tail.",
                 u64(),
             ),
             Parameter::optional(
@@ -109,14 +112,15 @@ impl ReadQuery {
                 "Start at the first record with this timestamp or a later one, in milliseconds since the Unix epoch.",
                 u64(),
             ),
-            Parameter::optional("tail_offset", "Start so many records before the tail.", u64()),
+            Parameter::optional("tail_offset", "Start this many records before the tail.", u64()),
             Parameter::optional(
                 "clamp",
-                "Start at the tail where the start lies beyond it. Whether the read may wait there, `wait` says.",
+                "Start at the tail if the requested start is beyond it. `wait` controls whether the read then \
+                 waits.",
                 boolean("Default: false."),
             ),
-            Parameter::optional("count", "Most records. A single answer has at most 1000.", u64()),
-            Parameter::optional("bytes", "Most metered bytes. A single answer has at most 1048576.", u64()),
+            Parameter::optional("count", "Maximum number of records. A unary response has at most 1000.", u64()),
+            Parameter::optional("bytes", "Maximum metered bytes. A unary response has at most 1048576.", u64()),
             Parameter::optional(
                 "until",
                 "Stop before the first record with this timestamp or a later one, in milliseconds since the Unix epoch.",
@@ -124,13 +128,14 @@ impl ReadQuery {
             ),
             Parameter::optional(
                 "wait",
-                "How long to wait for new records, in seconds; a single answer waits 60 at most. Absent: not at all, but a session without limits follows for ever.",
+                "Time to wait for new records, in seconds. A unary read waits at most 60. By default a read \
+                 does not wait, except that a session without limits follows the stream indefinitely.",
                 schema::u32("Seconds."),
             ),
         ]
     }
 
-    /// The same with the caps of a unary read: 1000 records, 1 MiB, 60 seconds.
+    /// Applies the limits of a unary read: 1000 records, 1 MiB and 60 seconds.
     #[must_use]
     pub fn unary(self) -> Self {
         let count_max = BATCH_RECORDS_MAX as u64;
@@ -142,14 +147,14 @@ impl ReadQuery {
         }
     }
 
-    /// Whether the read may wait at the tail (s2-wire.md 4.5); for a unary read ask after [`ReadQuery::unary`].
+    /// Returns true if the read may wait at the tail. For a unary read, call [`ReadQuery::unary`] first.
     #[must_use]
     pub fn may_follow(&self) -> bool {
         let is_unbounded = self.count.is_none() && self.bytes.is_none() && self.until.is_none();
         is_unbounded || self.wait_secs.is_some_and(|w| w > 0)
     }
 
-    /// Whether a limit is 0: the answer is empty, whatever the start (s2-wire.md 4.5).
+    /// Returns true if a limit is 0, in which case the response is empty regardless of the start.
     #[must_use]
     pub fn wants_nothing(&self) -> bool {
         self.count == Some(0) || self.bytes == Some(0)
@@ -157,46 +162,49 @@ impl ReadQuery {
 }
 
 impl ListQuery {
-    /// Of basins, from the query string without its `?`.
+    /// Parses the query string of a basin listing, without the leading `?`.
     ///
     /// # Errors
-    /// 400 `bad_query`.
+    ///
+    /// 400 `bad_query` if a value is invalid or duplicated.
     pub fn parse_basins(query: &str) -> Result<Self, ApiError> {
         Self::parse(query, NamePrefix::of_basin)
     }
 
-    /// Of streams, from the query string without its `?`.
+    /// Parses the query string of a stream listing, without the leading `?`.
     ///
     /// # Errors
-    /// 400 `bad_query`.
+    ///
+    /// 400 `bad_query` if a value is invalid or duplicated.
     pub fn parse_streams(query: &str) -> Result<Self, ApiError> {
         Self::parse(query, NamePrefix::of_stream)
     }
 
-    /// Of access tokens.
+    /// Parses the query string of an access token listing, without the leading `?`.
     ///
     /// # Errors
-    /// 400 `bad_query`.
+    ///
+    /// 400 `bad_query` if a value is invalid or duplicated.
     pub fn parse_tokens(query: &str) -> Result<Self, ApiError> {
         Self::parse(query, NamePrefix::of_token)
     }
 
-    /// The parameters of a listing of these.
+    /// Describes the parameters of a listing for OpenAPI.
     #[must_use]
     pub fn parameters(names: Names) -> Vec<Parameter> {
         let limit = json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX, "default": LIST_ITEMS_MAX });
         vec![
             Parameter::optional(
                 "prefix",
-                "Only names that begin so.",
-                names.prefix("The beginning of a name. Default: empty."),
+                "List only names with this prefix.",
+                names.prefix("A name prefix. Default: empty."),
             ),
             Parameter::optional(
                 "start_after",
-                "Only names behind this one, in the order of their bytes.",
-                names.prefix("A name, or the beginning of one. Default: empty."),
+                "List only names that sort after this value in byte order.",
+                names.prefix("A name or a name prefix. Default: empty."),
             ),
-            Parameter::optional("limit", "Most items; 0 and anything above 1000 mean 1000.", limit),
+            Parameter::optional("limit", "Maximum number of items. 0 and values above 1000 are treated as 1000.", limit),
         ]
     }
 
@@ -214,10 +222,11 @@ impl ListQuery {
         Self::new((&prefix.unwrap_or_default(), &start_after.unwrap_or_default()), limit, prefix_of)
     }
 
-    /// A page of names that `prefix_of` accepts; a `limit` out of range means the largest.
+    /// Creates a query whose names are validated by `parse_prefix`. An out-of-range `limit` becomes the maximum.
     ///
     /// # Errors
-    /// 400 `bad_query`.
+    ///
+    /// 400 `bad_query` if `prefix` or `start_after` is invalid.
     pub fn new(
         (prefix, start_after): (&str, &str),
         limit: Option<usize>,
@@ -232,7 +241,7 @@ impl ListQuery {
     }
 }
 
-/// Sets a parameter that may be given only once.
+/// Parses a parameter into `slot`, and rejects a duplicate.
 pub(crate) fn set<T: FromStr<Err: fmt::Display>>(
     slot: &mut Option<T>,
     name: &str,
@@ -245,7 +254,7 @@ pub(crate) fn set<T: FromStr<Err: fmt::Display>>(
     Ok(())
 }
 
-/// The (name, value) pairs of a query string, decoded.
+/// Iterates over the decoded (name, value) pairs of a query string.
 pub(crate) fn pairs(query: &str) -> impl Iterator<Item = Result<(Cow<'_, str>, Cow<'_, str>), ApiError>> {
     query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -253,7 +262,7 @@ pub(crate) fn pairs(query: &str) -> impl Iterator<Item = Result<(Cow<'_, str>, C
     })
 }
 
-/// Form encoding: `+` is a space, `%xx` a byte.
+/// Decodes form encoding, in which `+` is a space and `%xx` is a byte.
 fn decoded(text: &str) -> Result<Cow<'_, str>, ApiError> {
     if !text.bytes().any(|byte| byte == b'%' || byte == b'+') {
         return Ok(Cow::Borrowed(text));

@@ -1,4 +1,4 @@
-//! Query strings read as the spec says, and nothing in them panics.
+//! Tests that query strings are parsed as S2 parses them, and that no input panics.
 
 use proptest::prelude::*;
 

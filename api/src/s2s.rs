@@ -1,10 +1,13 @@
-//! Frames of streaming sessions (s2-wire.md 2.2-2.5).
+//! Framing of s2s, S2's streaming session protocol.
 //!
 //! ```text
 //! length: u24, big endian | flags: T cc R 0000 | payload, length - 1 bytes
-//! T terminal: payload is an HTTP status (u16) and a JSON error; cc compression: 00 none, 01 zstd, 10 gzip
+//! T   terminal: the payload is an HTTP status (u16) and a JSON error
+//! cc  compression: 00 none, 01 zstd, 10 gzip
+//! R   reconnect advised
 //! ```
-//! A frame that lies in one chunk of the body is handed on without a copy.
+//!
+//! A frame that lies within one chunk of the body is returned without copying.
 
 use bytes::Bytes;
 use model::Batch;
@@ -16,17 +19,18 @@ use crate::cut::Cutter;
 use crate::proto;
 use crate::status::{ApiError, Code, ErrorBody};
 
-/// A frame as received, decompressed.
+/// A received frame, after decompression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// A message.
     Regular {
-        /// Its protobuf bytes.
+        /// The protobuf-encoded message.
         payload: Bytes,
-        /// The server is about to go away (flag R).
+        /// True if the server is about to shut down (flag R).
         reconnect_advised: bool,
     },
-    /// The error that ends a session; only servers send it. A server answers it with [`unexpected_terminal`].
+    /// The error that ends a session. Only servers may send it; a server that receives one responds with
+    /// [`unexpected_terminal`].
     Terminal {
         /// HTTP status.
         status: u16,
@@ -35,8 +39,10 @@ pub enum Frame {
     },
 }
 
-/// Cuts a body that arrives in chunks into frames. Holds at most one unfinished frame and one chunk, provided that
-/// the caller takes all frames before it pushes the next chunk.
+/// Splits a body that arrives in chunks into frames.
+///
+/// It buffers at most one partial frame and one chunk, provided that the caller takes all frames before pushing the
+/// next chunk.
 #[derive(Default)]
 pub struct FrameDecoder {
     cutter: Cutter,
@@ -44,42 +50,44 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// At the start of a body.
+    /// Creates a decoder for a new body.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next chunk of the body.
+    /// Adds the next chunk of the body.
     pub fn push(&mut self, chunk: Bytes) {
         self.cutter.push(chunk);
     }
 
-    /// The next frame; `None` when more bytes are needed.
+    /// Returns the next frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// 400 `bad_frame`; the body cannot be decoded any further.
+    ///
+    /// 400 `bad_frame`. The rest of the body cannot be decoded.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, ApiError> {
         let Some(frame) = self.cutter.cut(LENGTH_BYTES, frame_bytes)? else { return Ok(None) };
         self.decode(&frame).map(Some)
     }
 
-    /// Bytes of memory that it keeps of what was not taken yet.
+    /// Returns the number of buffered bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.cutter.held_bytes()
     }
 
-    /// To be asked at the end of the body.
+    /// Checks for leftover bytes at the end of the body.
     ///
     /// # Errors
-    /// 400 `bad_frame` when it ends inside a frame.
+    ///
+    /// 400 `bad_frame` if the body ends inside a frame.
     pub fn finish(&self) -> Result<(), ApiError> {
         if self.cutter.is_between_frames() { Ok(()) } else { Err(bad_frame("bytes remaining on stream")) }
     }
 
     fn decode(&mut self, frame: &Bytes) -> Result<Frame, ApiError> {
-        assert!(frame.len() > LENGTH_BYTES, "a frame was cut with its flags");
+        assert!(frame.len() > LENGTH_BYTES, "a frame includes its flags byte");
         let flags = frame[LENGTH_BYTES];
         let payload = frame.slice(LENGTH_BYTES + 1..);
         if flags & TERMINAL != 0 {
@@ -102,7 +110,7 @@ impl FrameDecoder {
     }
 }
 
-/// What a server answers to a terminal frame.
+/// Returns the error for a terminal frame sent by a client.
 #[must_use]
 pub fn unexpected_terminal() -> ApiError {
     bad_frame("Unexpected terminal frame as input")
@@ -111,7 +119,8 @@ pub fn unexpected_terminal() -> ApiError {
 /// Decodes the payload of an append session's frame.
 ///
 /// # Errors
-/// As [`proto::append_input`], but what is not protobuf is a 400 `bad_frame` here.
+///
+/// The same as [`proto::append_input`], except that malformed protobuf is 400 `bad_frame`.
 pub fn append_input(payload: Bytes) -> Result<(Batch, AppendConditions), ApiError> {
     proto::append_input(payload).map_err(|mut error| {
         if let ErrorBody::Coded(code @ Code::BadProto, _) = &mut error.body {
@@ -124,16 +133,17 @@ pub fn append_input(payload: Bytes) -> Result<(Batch, AppendConditions), ApiErro
 /// Flags of a regular frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Flags {
-    /// How the payload is compressed.
+    /// The compression of the payload.
     pub compression: Compression,
-    /// Advises the client to come back on a new connection.
+    /// Advises the client to reconnect on a new connection.
     pub reconnect_advised: bool,
 }
 
-/// What stands before a regular frame's payload of `payload_len` bytes (as compressed).
+/// Encodes the header of a regular frame. `payload_len` is the size after compression.
 ///
 /// # Panics
-/// When the payload is longer than `FRAME_PAYLOAD_BYTES_MAX`: the limits of records and batches prevent it.
+///
+/// Panics if `payload_len` exceeds `FRAME_PAYLOAD_BYTES_MAX`. The record and batch limits prevent this.
 #[must_use]
 pub fn frame_header(payload_len: usize, flags: Flags) -> [u8; 4] {
     let compression = match flags.compression {
@@ -145,10 +155,11 @@ pub fn frame_header(payload_len: usize, flags: Flags) -> [u8; 4] {
     header(payload_len, compression | reconnect)
 }
 
-/// A whole terminal frame, after which the body ends.
+/// Encodes a complete terminal frame, which must be the last frame of the body.
 ///
 /// # Panics
-/// When the error's text does not fit a frame: texts are short.
+///
+/// Panics if the error does not fit in a frame. Error messages are always short enough.
 #[must_use]
 pub fn terminal(error: &ApiError) -> Bytes {
     let json = error.body_json();
@@ -156,13 +167,14 @@ pub fn terminal(error: &ApiError) -> Bytes {
 }
 
 fn header(payload_len: usize, flags: u8) -> [u8; 4] {
-    assert!(payload_len <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {payload_len} bytes fits no frame");
+    assert!(payload_len <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {payload_len} bytes exceeds the frame limit");
     let length = u32::try_from(payload_len + 1).expect("at most 2 MiB");
     let [_, high, middle, low] = length.to_be_bytes();
     [high, middle, low, flags]
 }
 
-/// Bytes of the frame at the start of `bytes`, its length field included; `None` when they do not say yet.
+/// Returns the size, including the length field, of the frame at the start of `bytes`, or `None` if the length field is
+/// incomplete.
 fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
     let Some([high, middle, low]) = bytes.first_chunk() else { return Ok(None) };
     let length = u32::from_be_bytes([0, *high, *middle, *low]) as usize;

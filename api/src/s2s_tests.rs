@@ -1,4 +1,4 @@
-//! Frames read back however the body was cut, and the samples of the spec are met byte by byte.
+//! Tests of s2s framing with arbitrary chunk boundaries, and against byte-exact samples of the protocol.
 
 use proptest::prelude::*;
 
@@ -29,9 +29,9 @@ fn decode_all(decoder: &mut FrameDecoder, wire: &[u8], chunk_bytes: usize) -> Re
 }
 
 fn refusal(wire: &[u8]) -> String {
-    let error = decode_all(&mut FrameDecoder::new(), wire, 1000).expect_err("refused");
+    let error = decode_all(&mut FrameDecoder::new(), wire, 1000).expect_err("rejected");
     assert_eq!(error.code(), Some(Code::BadFrame));
-    let ErrorBody::Coded(_, message) = error.body else { panic!("it has a code") };
+    let ErrorBody::Coded(_, message) = error.body else { panic!("the error has a code") };
     message
 }
 
@@ -119,8 +119,8 @@ fn bad_frames_are_told_apart() {
         (&[0x20, 0, 1, 0], "frame exceeds 2 MiB"),
         (&[0, 0, 1, 0x60], "unknown compression algorithm"),
         (&[0, 0, 2, 0x80, 1], "terminal frame without status"),
-        (&[0, 0, 2, 0x20, 1], "zstd: the payload is damaged or exceeds the limit"),
-        (&[0, 0, 2, 0x40, 1], "gzip: the payload is damaged"),
+        (&[0, 0, 2, 0x20, 1], "zstd: the payload is corrupt or exceeds the limit"),
+        (&[0, 0, 2, 0x40, 1], "gzip: the payload is corrupt"),
         (&[0, 0, 2, 0], "bytes remaining on stream"),
         (&[0], "bytes remaining on stream"),
     ] {

@@ -1,5 +1,5 @@
-//! The pieces of JSON Schemas (2020-12, the dialect of OpenAPI 3.1): constructors of what the API's bodies and queries are made of.
-//! `components` puts them together.
+//! Helpers that construct JSON Schemas (draft 2020-12, as used by OpenAPI 3.1) for bodies and query parameters.
+//! [`components`](crate::components()) assembles them.
 
 use model::Operation;
 use model::limits::{
@@ -10,40 +10,40 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-/// A parameter of a query.
+/// The OpenAPI description of a query parameter.
 #[derive(Debug, Clone)]
 pub struct Parameter {
-    /// Its name.
+    /// The parameter's name.
     pub name: &'static str,
-    /// What it means.
+    /// The parameter's documentation.
     pub about: String,
-    /// What it may be.
+    /// The schema of the value.
     pub schema: Value,
-    /// Whether it must be there.
+    /// True if the parameter is required.
     pub is_required: bool,
 }
 
 impl Parameter {
-    /// One that may be left out.
+    /// Creates an optional parameter.
     #[must_use]
     pub fn optional(name: &'static str, about: impl Into<String>, schema: Value) -> Self {
         Self { name, about: about.into(), schema, is_required: false }
     }
 
-    /// One that must be there.
+    /// Creates a required parameter.
     #[must_use]
     pub fn required(name: &'static str, about: impl Into<String>, schema: Value) -> Self {
         Self { name, about: about.into(), schema, is_required: true }
     }
 }
 
-/// The schema of what `T` decodes, for bodies that are decoded outside of this crate; it refers to no other.
+/// Returns the self-contained schema of `T`, for bodies that are decoded outside this crate.
 #[must_use]
 pub fn of<T: JsonSchema>() -> Value {
     generator().into_root_schema_for::<T>().to_value()
 }
 
-/// A reference to one of `components`.
+/// Returns a reference to a named component schema.
 #[must_use]
 pub fn reference(name: &str) -> Value {
     json!({ "$ref": format!("{PATH}/{name}") })
@@ -59,7 +59,7 @@ pub(crate) fn generator() -> SchemaGenerator {
 
 const PATH: &str = "#/components/schemas";
 
-/// An object with all of these keys.
+/// Returns the schema of an object in which all of `keys` are required.
 #[must_use]
 pub fn object<const N: usize>(about: &str, keys: [(&str, Value); N]) -> Value {
     let required: Vec<&str> = keys.iter().map(|(key, _)| *key).collect();
@@ -67,7 +67,7 @@ pub fn object<const N: usize>(about: &str, keys: [(&str, Value); N]) -> Value {
     json!({ "type": "object", "description": about, "properties": properties, "required": required })
 }
 
-/// The same object with keys that may be left out.
+/// Adds optional keys to an object schema.
 #[must_use]
 pub fn with_optional<const N: usize>(mut object: Value, keys: [(&str, Value); N]) -> Value {
     for (key, schema) in keys {
@@ -76,59 +76,59 @@ pub fn with_optional<const N: usize>(mut object: Value, keys: [(&str, Value); N]
     object
 }
 
-/// A string.
+/// Returns the schema of a string.
 #[must_use]
 pub fn text(about: &str) -> Value {
     json!({ "type": "string", "description": about })
 }
 
-/// Bytes in base64.
+/// Returns the schema of a base64 string.
 #[must_use]
 pub fn base64(about: &str) -> Value {
     json!({ "type": "string", "contentEncoding": "base64", "pattern": BASE64, "description": about })
 }
 
-/// Base64 with its padding, and without bits behind the last byte.
+/// Matches canonical base64: padded, and with zero trailing bits.
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
-/// One of these strings.
+/// Returns the schema of a string enum.
 #[must_use]
 pub fn one_of<'a>(about: &str, names: impl IntoIterator<Item = &'a str>) -> Value {
     let names: Vec<&str> = names.into_iter().collect();
     json!({ "type": "string", "description": about, "enum": names })
 }
 
-/// A time as RFC 3339 writes it.
+/// Returns the schema of an RFC 3339 time.
 #[must_use]
 pub fn time(about: &str) -> Value {
     json!({ "type": "string", "format": "date-time", "description": about })
 }
 
-/// A number from 0 to 2^64-1.
+/// Returns the schema of an integer from 0 to 2^64-1.
 #[must_use]
 pub fn u64(about: &str) -> Value {
     json!({ "type": "integer", "format": "uint64", "minimum": 0, "maximum": u64::MAX, "description": about })
 }
 
-/// A number from 0 to 2^32-1.
+/// Returns the schema of an integer from 0 to 2^32-1.
 #[must_use]
 pub fn u32(about: &str) -> Value {
     json!({ "type": "integer", "format": "uint32", "minimum": 0, "maximum": u32::MAX, "description": about })
 }
 
-/// True or false.
+/// Returns the schema of a boolean.
 #[must_use]
 pub fn boolean(about: &str) -> Value {
     json!({ "type": "boolean", "description": about })
 }
 
-/// Any number of these.
+/// Returns the schema of an array of `item`.
 #[must_use]
 pub fn list_of(about: &str, item: Value) -> Value {
     json!({ "type": "array", "description": about, "items": item })
 }
 
-/// That, or null.
+/// Returns a schema that also accepts null.
 #[must_use]
 pub fn nullable(mut schema: Value) -> Value {
     let about = schema.as_object_mut().and_then(|fields| fields.remove("description"));
@@ -139,16 +139,17 @@ pub fn nullable(mut schema: Value) -> Value {
     either
 }
 
-/// A page of a listing.
+/// Returns the schema of one page of a listing.
 #[must_use]
 pub fn page(key: &str, item: &str) -> Value {
     object(
-        "A page of a listing, in the order of the names' bytes.",
+        "One page of a listing, sorted by name in byte order.",
         [
-            (key, list_of("At most as many as `limit` says.", reference(item))),
+            (key, list_of("At most `limit` items.", reference(item))),
             (
                 "has_more",
-                boolean("Whether at least one more follows: ask again with `start_after` the last name here."),
+                boolean("True if more items follow. To get the next page, set `start_after` to the last name on this \
+                 page."),
             ),
         ],
     )
@@ -156,7 +157,7 @@ pub fn page(key: &str, item: &str) -> Value {
 
 // ---------------------------------------------------------------- names
 
-/// The name of a basin.
+/// Returns the schema of a basin name.
 #[must_use]
 pub fn basin_name() -> Value {
     json!({
@@ -166,7 +167,7 @@ pub fn basin_name() -> Value {
     })
 }
 
-/// The name of a stream.
+/// Returns the schema of a stream name.
 #[must_use]
 pub fn stream_name() -> Value {
     json!({
@@ -177,19 +178,19 @@ pub fn stream_name() -> Value {
     })
 }
 
-/// The beginning of a name of one of these kinds, as listings and scopes take it.
+/// A kind of resource name, as used in listings and token scopes.
 #[derive(Debug, Clone, Copy)]
 pub enum Names {
-    /// Of basins.
+    /// Basin names.
     Basins,
-    /// Of streams.
+    /// Stream names.
     Streams,
-    /// Ids of access tokens.
+    /// Access token IDs.
     Tokens,
 }
 
 impl Names {
-    /// A whole name.
+    /// Returns the schema of a complete name.
     #[must_use]
     pub fn whole(self) -> Value {
         match self {
@@ -199,7 +200,7 @@ impl Names {
         }
     }
 
-    /// The beginning of one; it may be empty.
+    /// Returns the schema of a name prefix, which may be empty.
     #[must_use]
     pub fn prefix(self, about: &str) -> Value {
         let (pattern, bytes_max) = match self {
@@ -210,18 +211,18 @@ impl Names {
         json!({ "type": "string", "pattern": pattern, "maxLength": bytes_max, "description": about })
     }
 
-    /// Those that a token may use.
+    /// Returns the schema of a resource set in a token scope.
     fn set(self, about: &str) -> Value {
         let exact = json!({
-            "anyOf": [{ "const": "" }, self.whole()], "description": "This name; the empty one stands for none.",
+            "anyOf": [{ "const": "" }, self.whole()], "description": "Exactly this name. An empty string matches nothing.",
         });
-        let prefix = self.prefix("All names that begin so; the empty one stands for all.");
+        let prefix = self.prefix("All names with this prefix. An empty string matches everything.");
         let one = |key: &str, schema: Value| json!({ "type": "object", "properties": { key: schema }, "required": [key], "additionalProperties": false });
         nullable(json!({ "oneOf": [one("exact", exact), one("prefix", prefix)], "description": about }))
     }
 }
 
-/// The id of an access token.
+/// Returns the schema of an access token ID.
 #[must_use]
 pub fn token_id() -> Value {
     json!({
@@ -231,7 +232,7 @@ pub fn token_id() -> Value {
     })
 }
 
-/// The name of a location.
+/// Returns the schema of a location name.
 #[must_use]
 pub fn location() -> Value {
     json!({
@@ -240,24 +241,24 @@ pub fn location() -> Value {
     })
 }
 
-/// A fencing token.
+/// Returns the schema of a fencing token.
 #[must_use]
 pub fn fencing_token(about: &str) -> Value {
     json!({ "type": "string", "maxLength": FENCING_TOKEN_BYTES_MAX, "description": about })
 }
 
-/// The name of an operation that an access token may permit.
+/// Returns the schema of an operation name in a token scope.
 #[must_use]
 pub fn operation() -> Value {
     one_of("An operation that an access token may permit.", Operation::ALL.iter().map(|op| op.as_str()))
 }
 
-/// A schema as `schemars` takes it.
+/// Converts a JSON value to a `schemars` schema.
 fn schema(value: Value) -> Schema {
     Schema::try_from(value).expect("an object is a schema")
 }
 
-/// For `schema_with` of fields that hold the name of a basin; so do those that follow.
+/// Returns the schema of a basin name field. This and the following functions are for `#[schemars(schema_with)]`.
 pub(crate) fn basin_name_field(_: &mut SchemaGenerator) -> Schema {
     schema(basin_name())
 }
@@ -275,29 +276,30 @@ pub(crate) fn location_field(_: &mut SchemaGenerator) -> Schema {
 }
 
 pub(crate) fn storage_class_field(_: &mut SchemaGenerator) -> Schema {
-    let about = "Any text up to 64 bytes; it is stored and shown as given. Null or absent: none is set.";
+    let about = "Any text of up to 64 bytes, stored and returned unchanged. Null or absent leaves the storage class unset.";
     schema(nullable(json!({ "type": "string", "maxLength": STORAGE_CLASS_BYTES_MAX, "description": about })))
 }
 
 pub(crate) fn expires_at_field(_: &mut SchemaGenerator) -> Schema {
-    let mut time = time("When it ends; in the future. Null or absent: with the token that issues it, or never.");
-    // The format alone lets times before 1970 pass, which are none here.
+    let mut time = time("The expiry time, which must be in the future. If null or absent, the token expires with the issuing token, \
+     or never if that has no expiry.");
+    // The `date-time` format allows times before 1970, which the server rejects.
     time["pattern"] = "^(19[7-9][0-9]|[2-9][0-9]{3})-".into();
     schema(nullable(time))
 }
 
 pub(crate) fn basin_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Basins.set("Basins. Null or absent: none."))
+    schema(Names::Basins.set("The basins that the token may use. Null or absent means none."))
 }
 
 pub(crate) fn stream_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Streams.set("Streams, by their whole names. Null or absent: none."))
+    schema(Names::Streams.set("The streams that the token may use, matched by full name. Null or absent means none."))
 }
 
 pub(crate) fn token_set_field(_: &mut SchemaGenerator) -> Schema {
-    schema(Names::Tokens.set("Access tokens. Null or absent: none."))
+    schema(Names::Tokens.set("The access tokens that the token may manage. Null or absent means none."))
 }
 
 pub(crate) fn operations_field(_: &mut SchemaGenerator) -> Schema {
-    schema(nullable(list_of("Operations one by one, beside those of the groups.", operation())))
+    schema(nullable(list_of("Individual operations that are permitted in addition to `op_groups`.", operation())))
 }

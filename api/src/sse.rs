@@ -1,4 +1,4 @@
-//! Server-sent events of a read, and how a read resumes (s2-wire.md 3).
+//! Encoding of reads as server-sent events, and resumption with `Last-Event-ID`.
 
 use model::stored::StoredRecords;
 use model::{Failure, Position};
@@ -8,22 +8,23 @@ use crate::query::{ReadQuery, ReadStart};
 use crate::status::{ApiError, Code};
 use crate::text::{Format, Json};
 
-/// The `id` of a batch event: how far the read has come, over all resumptions.
+/// The `id` of a batch event: the progress of the read, accumulated across resumptions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EventId {
-    /// Number of the last record delivered.
+    /// Sequence number of the last delivered record.
     pub seq_num: u64,
-    /// Records delivered.
+    /// Number of delivered records.
     pub count: u64,
-    /// Metered bytes delivered.
+    /// Metered bytes of the delivered records.
     pub bytes: u64,
 }
 
 impl EventId {
-    /// From a `Last-Event-ID` header.
+    /// Parses a `Last-Event-ID` header.
     ///
     /// # Errors
-    /// 400 `bad_header` unless it is three decimal integers with commas between.
+    ///
+    /// 400 `bad_header` unless the value is three comma-separated decimal integers.
     pub fn parse(header: &str) -> Result<Self, ApiError> {
         let mut parts = header.trim().split(',');
         let mut number = || parts.next().and_then(|part| part.trim().parse().ok());
@@ -34,7 +35,8 @@ impl EventId {
         }
     }
 
-    /// The rest of `query`, whose first part was delivered: starts behind the last record, limits reduced.
+    /// Returns the remainder of `query`. It starts after the last delivered record, and its limits are reduced by the
+    /// delivered amounts.
     #[must_use]
     pub fn resume(&self, query: ReadQuery) -> ReadQuery {
         ReadQuery {
@@ -57,11 +59,12 @@ impl EventId {
     }
 }
 
-/// A batch event of at least one record. `delivered` is what was delivered before (zero at first, or the
-/// `Last-Event-ID`), and is moved on.
+/// Encodes a batch event with at least one record, and advances `delivered`. Initially, `delivered` is zero or the
+/// client's `Last-Event-ID`.
 ///
 /// # Errors
-/// `Failure::Corrupt` when the runs are not stored records.
+///
+/// `Failure::Corrupt` if a run cannot be decoded.
 pub fn batch(
     runs: &[&[u8]],
     tail: Option<Position>,
@@ -77,7 +80,7 @@ pub fn batch(
     Ok(event.into_bytes())
 }
 
-/// A ping event, sent where a session sends a heartbeat.
+/// Encodes a ping event, the SSE equivalent of a session heartbeat.
 #[must_use]
 pub fn ping(now_ms: u64, tail: Position) -> String {
     let mut event = Json::new();
@@ -85,7 +88,7 @@ pub fn ping(now_ms: u64, tail: Position) -> String {
     event.into_string()
 }
 
-/// An error event; the body ends behind it, without [`DONE`].
+/// Encodes an error event, which ends the body without [`DONE`].
 #[must_use]
 pub fn error(error: &ApiError) -> String {
     format!("event: error\ndata: {}\n\n", error.body_json())

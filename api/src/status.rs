@@ -1,6 +1,6 @@
-//! Errors as clients see them: code, HTTP status and body (s2-wire.md 1.9).
+//! API errors: code, HTTP status and body (docs/reference/errors.md).
 //!
-//! The pairs of code and status are fixed: clients trust a code only beside its own status.
+//! Each code has a fixed HTTP status, because S2's clients recognize a code only together with that status.
 
 use model::{Failure, FencingToken, Position, Rejected, Unavailable};
 
@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::schema::{self, object};
 use crate::text::Json;
 
-/// The enum, the list of all codes and what belongs to each, out of one table: code in a body, HTTP status, meaning.
+/// Generates `Code` and its metadata from one table. Each doc comment must be a single line, and is also the OpenAPI
+/// description.
 macro_rules! codes {
     ($(#[doc = $about:literal] $name:ident = $text:literal, $status:literal;)+) => {
         /// Every error code of the API.
@@ -19,10 +20,10 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// All of them.
+            /// All error codes.
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
 
-            /// The code as it stands in a body, with its HTTP status and its meaning.
+            /// Returns the code's wire name, HTTP status and description.
             const fn row(self) -> (&'static str, u16, &'static str) {
                 match self {
                     $(Self::$name => ($text, $status, $about)),+
@@ -33,114 +34,114 @@ macro_rules! codes {
 }
 
 codes! {
-    /// there is no access token with this id.
+    /// No access token has this ID.
     AccessTokenNotFound = "access_token_not_found", 404;
-    /// an access token is missing, unknown, revoked or expired.
+    /// The access token is missing, unknown, revoked or expired.
     Authn = "authn", 401;
-    /// a frame of a session is malformed.
+    /// A session frame is malformed.
     BadFrame = "bad_frame", 400;
-    /// a header is missing or malformed.
+    /// A header is missing or malformed.
     BadHeader = "bad_header", 400;
-    /// the body is not the JSON it should be, or is too large, or has another content type.
+    /// The JSON body is malformed, is too large, or has the wrong content type.
     BadJson = "bad_json", 400;
-    /// a name in the path is malformed.
+    /// A name in the path is malformed.
     BadPath = "bad_path", 400;
-    /// the body is not the protobuf message it should be, or is too large.
+    /// The protobuf body is malformed or too large.
     BadProto = "bad_proto", 400;
-    /// a parameter of the query is missing or malformed.
+    /// A query parameter is missing or malformed.
     BadQuery = "bad_query", 400;
-    /// the basin is being deleted.
+    /// The basin is being deleted.
     BasinDeletionPending = "basin_deletion_pending", 409;
-    /// there is no basin of this name.
+    /// The basin does not exist.
     BasinNotFound = "basin_not_found", 404;
-    /// the client went away before the request was whole.
+    /// The client disconnected before the request was complete.
     ClientHangup = "client_hangup", 499;
-    /// a record was sealed with another key.
+    /// A record was encrypted with a different key.
     DecryptionFailed = "decryption_failed", 400;
-    /// the log is full; nothing happened, try again later.
+    /// The log is full, the tier is behind, or no leader is ready. The request had no effect; retry later.
     HotServer = "hot_server", 502;
-    /// the request is well formed but breaks a rule; the message says which.
+    /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid", 422;
-    /// this server does not have it.
+    /// The server does not support this feature.
     NotImplemented = "not_implemented", 501;
-    /// something is wrong with the server; what was asked for may have happened.
+    /// An internal server error occurred. The request may have taken effect.
     Other = "other", 500;
-    /// the access token does not permit it.
+    /// The access token does not permit this operation.
     PermissionDenied = "permission_denied", 403;
-    /// there are as many as there may be.
+    /// The maximum number of basins, streams or access tokens has been reached.
     QuotaExhausted = "quota_exhausted", 403;
-    /// a bound of the server is reached; nothing happened, `retry-after-ms` says when to try again.
+    /// A server limit was reached. The request had no effect; retry after `retry-after-ms`.
     RateLimited = "rate_limited", 429;
-    /// the body took too long; what was asked for may have happened.
+    /// The request body did not arrive in time. The request may have taken effect.
     RequestTimeout = "request_timeout", 408;
-    /// the name is taken.
+    /// A resource with this name already exists.
     ResourceAlreadyExists = "resource_already_exists", 409;
-    /// the server is stopping; nothing happened, connect again.
+    /// The server is shutting down. The request had no effect; reconnect and retry.
     ServerDraining = "server_draining", 503;
-    /// the log failed or cannot be read; what was asked for may have happened.
+    /// The log failed or cannot be read. The request may have taken effect.
     Storage = "storage", 500;
-    /// the stream is being deleted.
+    /// The stream is being deleted.
     StreamDeletionPending = "stream_deletion_pending", 409;
-    /// there is no stream of this name in the basin.
+    /// The stream does not exist in this basin.
     StreamNotFound = "stream_not_found", 404;
-    /// something else changed at the same time; nothing happened, try again.
+    /// The request conflicted with a concurrent change and had no effect; retry.
     TransactionConflict = "transaction_conflict", 409;
-    /// what is needed cannot be reached; what was asked for may have happened.
+    /// A required node or object store is unreachable. The request may have taken effect.
     Unavailable = "unavailable", 503;
-    /// what is needed did not answer in time; what was asked for may have happened.
+    /// A required node or object store did not respond in time. The request may have taken effect.
     UpstreamTimeout = "upstream_timeout", 504;
 }
 
 impl Code {
-    /// The code as it stands in a body.
+    /// Returns the code as it appears in a response body.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         self.row().0
     }
 
-    /// Its HTTP status.
+    /// Returns the HTTP status.
     #[must_use]
     pub const fn status(self) -> u16 {
         self.row().1
     }
 
-    /// When it is sent, in a sentence that goes on behind a colon.
+    /// Returns a description of when the code is sent.
     #[must_use]
     pub fn about(self) -> &'static str {
         self.row().2.trim()
     }
 }
 
-/// What an error's body says.
+/// The body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ErrorBody {
     /// `{"code":…,"message":…}`
     Coded(Code, String),
-    /// 412 `{"fencing_token_mismatch":…}`, with the token in force.
+    /// 412 `{"fencing_token_mismatch":…}`, with the stream's current token.
     FencingTokenMismatch(FencingToken),
-    /// 412 `{"seq_num_mismatch":…}`, with the number the next record gets.
+    /// 412 `{"seq_num_mismatch":…}`, with the stream's next sequence number.
     SeqNumMismatch(u64),
     /// 416 `{"tail":…}`
     Unwritten(Position),
 }
 
-/// An error answer: the same for unary requests, terminal frames and SSE error events.
+/// An error response. Unary responses, terminal frames and SSE error events all use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
-    /// What the body says; the status follows from it.
+    /// The body, which determines the HTTP status.
     pub body: ErrorBody,
-    /// For the `retry-after-ms` header.
+    /// The value of the `retry-after-ms` header, in milliseconds.
     pub retry_after_ms: Option<u32>,
 }
 
 impl ApiError {
-    /// An error with a code and a text.
+    /// Creates an error with a code and a message.
     #[must_use]
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         ErrorBody::Coded(code, message.into()).into()
     }
 
-    /// The HTTP status.
+    /// Returns the HTTP status.
     #[must_use]
     pub const fn status(&self) -> u16 {
         match &self.body {
@@ -150,7 +151,7 @@ impl ApiError {
         }
     }
 
-    /// The code, which 412 and 416 do not have.
+    /// Returns the error code. Statuses 412 and 416 have none.
     #[must_use]
     pub const fn code(&self) -> Option<Code> {
         match &self.body {
@@ -159,7 +160,7 @@ impl ApiError {
         }
     }
 
-    /// A word for logs and metrics: the code, or what stands for it at 412 and 416.
+    /// Returns a label for logs and metrics: the code, or a substitute for statuses 412 and 416.
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match &self.body {
@@ -170,7 +171,7 @@ impl ApiError {
         }
     }
 
-    /// The body, `application/json` whatever the request asked for.
+    /// Encodes the body. Errors are always `application/json`, regardless of the `accept` header.
     #[must_use]
     pub fn body_json(&self) -> String {
         let mut json = Json::new();
@@ -193,15 +194,15 @@ impl ApiError {
     }
 }
 
-/// The schema of the bodies of 412; that of 416 is a `TailResponse`.
+/// Returns the schema of a 412 response. A 416 response is a `TailResponse`.
 pub(crate) fn answer_schemas() -> [(&'static str, Value); 1] {
     let token = object(
-        "The given token is not the one in force.",
-        [("fencing_token_mismatch", schema::fencing_token("The token in force; empty when there is none."))],
+        "The fencing token does not match the stream's current token.",
+        [("fencing_token_mismatch", schema::fencing_token("The stream's current token, or an empty string if it has none."))],
     );
     let seq_num = object(
-        "The stream has another tail.",
-        [("seq_num_mismatch", schema::u64("The number that the next record gets."))],
+        "`match_seq_num` does not match the stream's tail.",
+        [("seq_num_mismatch", schema::u64("The next sequence number of the stream."))],
     );
     [("AppendConditionFailed", json!({ "oneOf": [token, seq_num], "description": "Nothing was appended." }))]
 }
@@ -269,8 +270,8 @@ impl From<Unavailable> for ApiError {
             Unavailable::LogFull => (Code::HotServer, None),
             Unavailable::TierBehind | Unavailable::TierAway => (Code::HotServer, Some(TIER_MS)),
             Unavailable::Draining => (Code::ServerDraining, None),
-            // A poisoned session has already shown its client the failure that poisoned it, so this one is never
-            // sent; if it were, the code that promises nothing is the safe one.
+            // A poisoned session has already sent the original failure to its client, so this error is never sent. If
+            // it were, the code that leaves the outcome unknown is the safe choice.
             Unavailable::Storage | Unavailable::SessionPoisoned => (Code::Storage, None),
             Unavailable::Conflict => (Code::TransactionConflict, None),
             Unavailable::NotLeading | Unavailable::Behind => (Code::HotServer, Some(ELECTION_MS)),
@@ -280,9 +281,9 @@ impl From<Unavailable> for ApiError {
     }
 }
 
-/// About as long as it takes until somebody leads.
+/// Retry delay without a leader: roughly the duration of an election.
 const ELECTION_MS: u32 = 100;
-/// The tier takes about so long for a chunk.
+/// Retry delay while the tier is behind: roughly the time to upload a chunk.
 const TIER_MS: u32 = 250;
 
 #[cfg(test)]

@@ -1,20 +1,20 @@
-//! Writes JSON text, piece by piece, into one buffer. The caller keeps the grammar; this keeps the strings valid.
+//! A minimal JSON writer. It escapes strings, and the caller is responsible for the structure.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::Position;
 
-/// How names, values and bodies stand in JSON.
+/// The JSON representation of header names, header values and record bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Format {
-    /// As text; what is not UTF-8 is shown as U+FFFD.
+    /// Text. Invalid UTF-8 is replaced with U+FFFD.
     #[default]
     Raw,
-    /// In base64.
+    /// Base64.
     Base64,
 }
 
-/// A piece of JSON under construction.
+/// A buffer of JSON output.
 #[derive(Debug, Default)]
 pub(crate) struct Json {
     /// Invariant: UTF-8.
@@ -35,10 +35,10 @@ impl Json {
     }
 
     pub(crate) fn into_string(self) -> String {
-        String::from_utf8(self.out).expect("only text was written")
+        String::from_utf8(self.out).expect("only UTF-8 was written")
     }
 
-    /// Grammar and keys, as they are.
+    /// Writes punctuation or keys without escaping.
     pub(crate) fn raw(&mut self, text: &str) -> &mut Self {
         self.out.extend_from_slice(text.as_bytes());
         self
@@ -63,7 +63,7 @@ impl Json {
         self.raw(if value { "true" } else { "false" })
     }
 
-    /// A string with its quotes.
+    /// Writes a quoted, escaped string.
     pub(crate) fn string(&mut self, text: &str) -> &mut Self {
         self.out.push(b'"');
         self.escaped(text);
@@ -71,7 +71,7 @@ impl Json {
         self
     }
 
-    /// A string, or null.
+    /// Writes a string, or null.
     pub(crate) fn optional(&mut self, text: Option<&str>) -> &mut Self {
         match text {
             Some(text) => self.string(text),
@@ -79,11 +79,12 @@ impl Json {
         }
     }
 
-    /// Any bytes as a string with its quotes; `Format::Raw` shows what is not UTF-8 as U+FFFD.
+    /// Writes bytes as a quoted string. `Format::Raw` replaces invalid UTF-8 with U+FFFD.
     pub(crate) fn bytes(&mut self, bytes: &[u8], format: Format) -> &mut Self {
         self.out.push(b'"');
         match format {
-            // Most text is UTF-8 throughout, and checking that at once is several times faster than in chunks.
+            // Most text is valid UTF-8, and validating it in one pass is several times faster than iterating over
+            // chunks.
             Format::Raw => match std::str::from_utf8(bytes) {
                 Ok(text) => self.escaped(text),
                 Err(_) => {
@@ -99,7 +100,7 @@ impl Json {
                 let start = self.out.len();
                 let encoded = bytes.len().div_ceil(3) * 4;
                 self.out.resize(start + encoded, 0);
-                let taken = STANDARD.encode_slice(bytes, &mut self.out[start..]).expect("the room was made for it");
+                let taken = STANDARD.encode_slice(bytes, &mut self.out[start..]).expect("the buffer was resized to fit");
                 assert_eq!(taken, encoded, "padded base64 takes 4 bytes for every 3");
             }
         }
@@ -107,7 +108,7 @@ impl Json {
         self
     }
 
-    /// `{"seq_num":…,"timestamp":…}`
+    /// Writes `{"seq_num":…,"timestamp":…}`.
     pub(crate) fn position(&mut self, position: Position) -> &mut Self {
         self.raw(r#"{"seq_num":"#).number(position.seq_num).raw(r#","timestamp":"#).number(position.timestamp).raw("}")
     }
@@ -140,7 +141,7 @@ impl Json {
     }
 }
 
-/// What an ack takes, and most answers that are no records.
+/// Initial capacity. It fits an ack and most responses without records.
 const SMALL_BYTES: usize = 192;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 

@@ -1,4 +1,4 @@
-//! Metric sets of the account, a basin or a stream: what is asked for, and how the answer looks (s2-wire.md 9.4).
+//! Queries and responses of S2's usage metrics API, for the account, a basin or a stream.
 
 use std::fmt::Write as _;
 
@@ -8,25 +8,25 @@ use crate::query::{bad_query, invalid, pairs, set};
 use crate::schema::{self, Parameter, list_of, object, one_of, text};
 use crate::status::ApiError;
 
-/// Sets of the account.
+/// The metric sets of the account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountSet {
-    /// Basins in which something happened.
+    /// Basins that had any activity.
     ActiveBasins,
     /// Operations on the account.
     AccountOps,
-    /// What it costs, in dollars.
+    /// Estimated cost in US dollars.
     EstimatedBillableUsage,
 }
 
-/// Sets of a basin.
+/// The metric sets of a basin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BasinSet {
     /// Metered bytes that are stored.
     Storage,
-    /// Minutes of appends.
+    /// Append operations, counted in append-minutes.
     AppendOps,
-    /// Reads.
+    /// Read operations.
     ReadOps,
     /// Metered bytes read.
     ReadThroughput,
@@ -36,14 +36,14 @@ pub enum BasinSet {
     BasinOps,
 }
 
-/// Sets of a stream.
+/// The metric sets of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamSet {
     /// Metered bytes that are stored.
     Storage,
 }
 
-/// The width of a point.
+/// The time span of one data point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interval {
     /// 60 seconds.
@@ -54,22 +54,22 @@ pub enum Interval {
     Day,
 }
 
-/// What a set is asked for.
+/// A query for one metric set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UsageQuery<S> {
-    /// The set.
+    /// The requested metric set.
     pub set: S,
-    /// From this second since the Unix epoch on.
+    /// Start of the range in seconds since the Unix epoch, inclusive.
     pub start_s: u32,
-    /// Up to this second, exclusive. Invariant: `start_s <= end_s`.
+    /// End of the range in seconds since the Unix epoch, exclusive. Invariant: `start_s <= end_s`.
     pub end_s: u32,
-    /// The width of a point. Always one that the set offers.
+    /// The time span of one data point. The set always supports it.
     pub interval: Interval,
 }
 
-/// A level that has sets.
+/// The metric sets of one resource type.
 pub trait MetricSet: Sized + Copy + 'static {
-    /// Names, as queries say them, with the intervals that a set offers, the default one first.
+    /// The query name, value and supported intervals of each set. The first interval is the default.
     const SETS: &'static [(&'static str, Self, &'static [Interval])];
 }
 
@@ -99,7 +99,7 @@ impl MetricSet for StreamSet {
 }
 
 impl Interval {
-    /// Its width in seconds.
+    /// Returns the length in seconds.
     #[must_use]
     pub const fn secs(self) -> u32 {
         match self {
@@ -109,10 +109,10 @@ impl Interval {
         }
     }
 
-    /// All of them.
+    /// All intervals.
     pub const ALL: [Self; 3] = [Minute, Hour, Day];
 
-    /// As queries and answers say it.
+    /// Returns the name used in queries and responses.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -130,35 +130,37 @@ impl Interval {
 }
 
 impl<S: MetricSet> UsageQuery<S> {
-    /// The parameters of a query for these sets.
+    /// Describes the query parameters for OpenAPI.
     #[must_use]
     pub fn parameters() -> Vec<Parameter> {
-        let mut about = String::from("The set. Each offers some intervals, the default one first:\n");
+        let mut about = String::from("The metric set. Each set supports the following intervals, of which the first is the default:\n");
         for (name, _, intervals) in S::SETS {
             let intervals: Vec<&str> = intervals.iter().map(|interval| interval.name()).collect();
             let _ = write!(about, "\n- `{name}`: {}", intervals.join(", "));
         }
         let (sets, intervals) = (S::SETS.iter().map(|(name, _, _)| *name), Interval::ALL.iter().map(|i| i.name()));
         vec![
-            Parameter::required("set", about, one_of("A set.", sets)),
-            Parameter::required("start", "From this second since the Unix epoch on.", schema::u32("Seconds.")),
+            Parameter::required("set", about, one_of("A metric set.", sets)),
+            Parameter::required("start", "Start of the range in seconds since the Unix epoch, inclusive.", schema::u32("Seconds.")),
             Parameter::required(
                 "end",
-                "Up to this second since the Unix epoch, exclusive; at most 90 days after `start` and not in the future.",
+                "End of the range in seconds since the Unix epoch, exclusive. At most 90 days after `start`, \
+                 and not in the future.",
                 schema::u32("Seconds."),
             ),
             Parameter::optional(
                 "interval",
-                "The width of a point. It must be one that the set offers.",
+                "The time span of one data point. The metric set must support it.",
                 one_of("An interval.", intervals),
             ),
         ]
     }
 
-    /// From the query string, without its `?`. `now_s` is the time of the request.
+    /// Parses a query string, without the leading `?`. `now_s` is the request time in Unix seconds.
     ///
     /// # Errors
-    /// 400 `bad_query` when a value is malformed or unknown; 422 `invalid` when the range or the interval cannot be had.
+    ///
+    /// 400 `bad_query` if a value is malformed or unknown, or 422 `invalid` if the range or interval is not supported.
     pub fn parse(query: &str, now_s: u32) -> Result<Self, ApiError> {
         let (mut name, mut start, mut end, mut interval) = (None::<String>, None::<u32>, None::<u32>, None::<String>);
         for pair in pairs(query) {
@@ -198,7 +200,7 @@ impl<S: MetricSet> UsageQuery<S> {
     }
 }
 
-/// What a metric counts.
+/// The unit of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     /// Bytes.
@@ -209,39 +211,39 @@ pub enum Unit {
     Usd,
 }
 
-/// One metric of an answer.
+/// One metric of a response.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Metric {
-    /// How much happened in each interval that begins at these seconds since the Unix epoch.
+    /// A total for each interval.
     Accumulation {
-        /// Its name.
+        /// The metric's name.
         name: &'static str,
-        /// What it counts.
+        /// The unit of the values.
         unit: Unit,
-        /// The width of a point.
+        /// The time span of one data point.
         interval: Interval,
-        /// The points, in order.
+        /// Pairs of interval start (Unix seconds) and total, in time order.
         values: Vec<(u32, f64)>,
     },
-    /// What stood at these seconds since the Unix epoch.
+    /// Instantaneous values.
     Gauge {
-        /// Its name.
+        /// The metric's name.
         name: &'static str,
-        /// What it counts.
+        /// The unit of the values.
         unit: Unit,
-        /// The points, in order.
+        /// Pairs of time (Unix seconds) and value, in time order.
         values: Vec<(u32, f64)>,
     },
-    /// Names.
+    /// A list of names.
     Label {
-        /// Its name.
+        /// The metric's name.
         name: &'static str,
         /// The names, in order.
         values: Vec<String>,
     },
 }
 
-/// The body of the answer.
+/// Encodes the response body.
 #[must_use]
 pub fn response(metrics: &[Metric]) -> String {
     let mut out = String::from("{\"values\":[");
@@ -270,7 +272,7 @@ pub fn response(metrics: &[Metric]) -> String {
     out
 }
 
-/// The schema of [`response`].
+/// Returns the schema of [`response`].
 pub(crate) fn response_schema() -> Value {
     let points = |about: &str| {
         let second = schema::u32("Seconds since the Unix epoch.");
@@ -279,32 +281,32 @@ pub(crate) fn response_schema() -> Value {
             json!({ "type": "array", "minItems": 2, "maxItems": 2, "prefixItems": [second, { "type": "number" }] }),
         )
     };
-    let name = || ("name", text("Its name."));
-    let unit = || ("unit", one_of("What it counts.", [Unit::Bytes, Unit::Operations, Unit::Usd].map(unit_name)));
-    let interval = ("interval", one_of("The width of a point.", Interval::ALL.iter().map(|i| i.name())));
+    let name = || ("name", text("The metric's name."));
+    let unit = || ("unit", one_of("The unit of the values.", [Unit::Bytes, Unit::Operations, Unit::Usd].map(unit_name)));
+    let interval = ("interval", one_of("The time span of one data point.", Interval::ALL.iter().map(|i| i.name())));
     let accumulation = object(
-        "How much happened in each interval.",
+        "A total for each interval.",
         [
             name(),
             unit(),
             interval,
-            ("values", points("The second at which an interval begins, and how much happened in it.")),
+            ("values", points("Pairs of interval start (Unix seconds) and the total for that interval.")),
         ],
     );
-    let gauge = object("What stood at a time.", [name(), unit(), ("values", points("A second, and what stood then."))]);
-    let label = object("Names.", [name(), ("values", list_of("The names, in order.", text("A name.")))]);
+    let gauge = object("Instantaneous values.", [name(), unit(), ("values", points("Pairs of time (Unix seconds) and the value at that time."))]);
+    let label = object("A list of names.", [name(), ("values", list_of("The names, in order.", text("A name.")))]);
     let metric = json!({ "oneOf": [
         object("An accumulation.", [("accumulation", accumulation)]),
         object("A gauge.", [("gauge", gauge)]),
         object("A label.", [("label", label)]),
     ] });
-    object("The metrics of a set.", [("values", list_of("One or more, or none where nothing happened.", metric))])
+    object("The metrics of a set.", [("values", list_of("The metrics. Empty if there was no activity.", metric))])
 }
 
 fn points(out: &mut String, values: &[(u32, f64)]) {
     out.push('[');
     for (i, (at_s, value)) in values.iter().enumerate() {
-        // `{:?}` keeps the point of a whole number, which clients of typed languages want to see.
+        // `{:?}` keeps the decimal point of a whole number, which statically typed clients expect.
         let _ = write!(out, "{}[{at_s},{value:?}]", if i > 0 { "," } else { "" });
     }
     out.push(']');
@@ -318,9 +320,9 @@ const fn unit_name(unit: Unit) -> &'static str {
     }
 }
 
-/// Longest range: 90 days.
+/// Maximum length of a range in seconds (90 days).
 pub const RANGE_SECS_MAX: u32 = 90 * 86_400;
-/// How far in the future a range may end.
+/// Number of seconds by which the end of a range may be in the future.
 const FUTURE_SECS_MAX: u32 = 60;
 
 #[cfg(test)]

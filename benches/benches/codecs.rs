@@ -1,6 +1,6 @@
-//! Criterion benches of what every append and read passes through: the codecs and the CRC.
+//! Criterion benchmarks of the codecs and the CRC, which are on the path of every append and read.
 //!
-//! `cargo bench -p millrace-benches --bench codecs`
+//! Run with `cargo bench -p millrace-benches --bench codecs`.
 
 use std::hint::black_box;
 
@@ -19,7 +19,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// Encoding, decoding and cutting one batch.
+/// Benchmarks encoding, decoding and frame splitting for one batch.
 fn append_input(criterion: &mut Criterion, records: usize, record_bytes: usize) {
     let body = vec![0x5a; record_bytes];
     let batch = vec![AppendRecord { body: &body, ..AppendRecord::default() }; records];
@@ -36,7 +36,7 @@ fn append_input(criterion: &mut Criterion, records: usize, record_bytes: usize) 
     group.bench_function(BenchmarkId::new("decode", &shape), |b| {
         b.iter(|| proto::append_input(black_box(&input).clone()).expect("our own encoding"));
     });
-    group.bench_function(BenchmarkId::new("cut frame, 16 KiB chunks", &shape), |b| {
+    group.bench_function(BenchmarkId::new("split frame, 16 KiB chunks", &shape), |b| {
         let chunks =
             || (0..frame.len()).step_by(CHUNK_BYTES).map(|at| frame.slice(at..frame.len().min(at + CHUNK_BYTES)));
         b.iter_batched(
@@ -48,7 +48,7 @@ fn append_input(criterion: &mut Criterion, records: usize, record_bytes: usize) 
                         return cut;
                     }
                 }
-                unreachable!("the frame is whole after its last chunk")
+                unreachable!("the frame is complete after its last chunk")
             },
             BatchSize::SmallInput,
         );
@@ -68,7 +68,7 @@ fn crc(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Records and bytes of each: a lone small append, one of many small records, a full batch.
+/// Pairs of record count and record size: a single small record, many small records, and a full batch.
 const SHAPES: [(usize, usize); 3] = [(1, 100), (1000, 100), (1000, 1000)];
-/// As HTTP/2 delivers a body.
+/// The default size of an HTTP/2 DATA frame.
 const CHUNK_BYTES: usize = 16 << 10;

@@ -30,15 +30,15 @@ func serveEtcd(node int, dir string) error {
 	config.QuotaBackendBytes = 8 << 30
 	var all []string
 	for other := range nodesCount {
-		at := etcdURL(etcdPeerPort + other)
-		all = append(all, fmt.Sprintf("node-%d=%s", other, at.String()))
+		address := etcdURL(etcdPeerPort + other)
+		all = append(all, fmt.Sprintf("node-%d=%s", other, address.String()))
 	}
 	config.InitialCluster = strings.Join(all, ",")
-	running, err := embed.StartEtcd(config)
+	instance, err := embed.StartEtcd(config)
 	if err != nil {
 		return err
 	}
-	return <-running.Err()
+	return <-instance.Err()
 }
 
 type etcd struct {
@@ -56,18 +56,18 @@ func (e *etcd) start(ctx context.Context, dir string) error {
 		return err
 	}
 	for node := range nodesCount {
-		at := etcdURL(etcdPort + node)
-		endpoints = append(endpoints, at.String())
+		address := etcdURL(etcdPort + node)
+		endpoints = append(endpoints, address.String())
 	}
 	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
 	if err != nil {
 		return err
 	}
 	e.client = client
-	return insist(ctx, e.append)
+	return retry(ctx, e.append)
 }
 
-// Each record has a key of its own, as a log in etcd would have it.
+// append writes each record under its own key, as a log stored in etcd would.
 func (e *etcd) append(ctx context.Context) error {
 	_, err := e.client.Put(ctx, fmt.Sprintf("s/%016x", e.last.Add(1)), string(make([]byte, recordBytes)))
 	return err
@@ -81,5 +81,5 @@ func (e *etcd) leader(ctx context.Context) (int, error) {
 			return node, nil
 		}
 	}
-	return 0, fmt.Errorf("nobody leads")
+	return 0, fmt.Errorf("the cluster has no leader")
 }

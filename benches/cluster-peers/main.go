@@ -1,7 +1,8 @@
-// Command cluster-peers measures three nodes of Millrace beside three of NATS JetStream that sync each message and three of etcd, on
-// this machine, by turns: `scripts/peers --cluster`.
+// Command cluster-peers compares three-node clusters of Millrace, NATS JetStream (syncing every message) and etcd on
+// this machine, in alternating runs. Run it with `scripts/peers --cluster`.
 //
-// Each contender is driven by its own Go client. A record has 1 KiB, and is acknowledged once two of three have it on disk.
+// Each system is driven by its own Go client. A record is 1 KiB, and is acknowledged once two of the three nodes have
+// it on disk.
 package main
 
 import (
@@ -23,32 +24,33 @@ import (
 const (
 	nodesCount  = 3
 	recordBytes = 1024
-	// Appends under way at once, where there are many.
-	manyCount = 64
+	// Number of appends in flight in the throughput test.
+	inFlightCount = 64
 )
 
-// A contender appends one record and returns when that is acknowledged. It goes on at the others when a node is gone.
+// A contender is a cluster under test. Its append method writes one record and waits for the acknowledgement. Its
+// client fails over to another node when a node is lost.
 type contender interface {
 	start(ctx context.Context, dir string) error
 	append(ctx context.Context) error
-	// appendMany keeps manyCount records under way until ctx ends, and returns how many were acknowledged.
+	// appendMany keeps inFlightCount records in flight until ctx ends, and returns the number acknowledged.
 	appendMany(ctx context.Context) (int, error)
-	// leader is the node whose loss is felt most.
+	// leader returns the node whose failure has the greatest impact.
 	leader(ctx context.Context) (int, error)
 	processes() []*exec.Cmd
 }
 
-// What one contender did in one turn.
-type figures struct {
+// results holds the measurements of one contender in one run.
+type results struct {
 	p50, p99, gap time.Duration
 	perSecond     float64
-	// Of Millrace: with a client that takes less of the processors.
-	ownPerSecond float64
+	// Millrace only: appends per second with `millrace bench`, which uses less CPU than the Go client.
+	benchPerSecond float64
 }
 
 func main() {
 	if len(os.Args) > 3 {
-		if serve, is := map[string]func(int, string) error{"nats-node": serveNats, "etcd-node": serveEtcd}[os.Args[1]]; is {
+		if serve, ok := map[string]func(int, string) error{"nats-node": serveNats, "etcd-node": serveEtcd}[os.Args[1]]; ok {
 			node, err := strconv.Atoi(os.Args[2])
 			if err != nil {
 				log.Fatal(err)
@@ -56,29 +58,29 @@ func main() {
 			log.Fatal(serve(node, os.Args[3]))
 		}
 	}
-	binary := flag.String("millrace", "target/release/millrace", "our binary")
-	dir := flag.String("dir", ".", "on the disk to be measured")
-	turns := flag.Int("turns", 3, "")
-	seconds := flag.Int("seconds", 3, "for each figure")
+	binary := flag.String("millrace", "target/release/millrace", "path of the Millrace binary")
+	dir := flag.String("dir", ".", "directory on the disk to measure")
+	runs := flag.Int("turns", 3, "number of runs of each system")
+	seconds := flag.Int("seconds", 3, "duration of each measurement, in seconds")
 	flag.Parse()
 	names := []string{"Millrace", "NATS JetStream R3", "etcd"}
-	seen := map[string][]figures{}
-	for turn := range *turns {
+	samples := map[string][]results{}
+	for run := range *runs {
 		for _, name := range names {
-			fmt.Fprintf(os.Stderr, "turn %d of %d: %s\n", turn+1, *turns, name)
+			fmt.Fprintf(os.Stderr, "run %d of %d: %s\n", run+1, *runs, name)
 			got, err := measure(name, *binary, *dir, time.Duration(*seconds)*time.Second)
 			if err != nil {
-				log.Printf("%s: %v. This turn does not count", name, err)
+				log.Printf("%s: %v. Skipping this run", name, err)
 				continue
 			}
-			seen[name] = append(seen[name], got)
+			samples[name] = append(samples[name], got)
 		}
 	}
-	fmt.Printf("| three nodes | lone append, p50 | p99 | %d under way | longest gap, kill -9 |\n|---|---|---|---|---|\n", manyCount)
-	median := func(name string, part func(figures) float64) float64 {
+	fmt.Printf("| three nodes | single append, p50 | p99 | %d in flight | longest gap, kill -9 |\n|---|---|---|---|---|\n", inFlightCount)
+	median := func(name string, metric func(results) float64) float64 {
 		var all []float64
-		for _, one := range seen[name] {
-			all = append(all, part(one))
+		for _, sample := range samples[name] {
+			all = append(all, metric(sample))
 		}
 		if len(all) == 0 {
 			return math.NaN()
@@ -87,87 +89,87 @@ func main() {
 		return all[len(all)/2]
 	}
 	for _, name := range names {
-		of := func(part func(figures) float64) float64 { return median(name, part) }
+		medianOf := func(metric func(results) float64) float64 { return median(name, metric) }
 		fmt.Printf("| %s | %.2f ms | %.2f ms | %.0f/s | %.2f s |\n", name,
-			of(func(f figures) float64 { return f.p50.Seconds() * 1000 }), of(func(f figures) float64 { return f.p99.Seconds() * 1000 }),
-			of(func(f figures) float64 { return f.perSecond }), of(func(f figures) float64 { return f.gap.Seconds() }))
+			medianOf(func(f results) float64 { return f.p50.Seconds() * 1000 }), medianOf(func(f results) float64 { return f.p99.Seconds() * 1000 }),
+			medianOf(func(f results) float64 { return f.perSecond }), medianOf(func(f results) float64 { return f.gap.Seconds() }))
 	}
-	fmt.Printf("\n`millrace bench` instead of the Go client, %d under way: %.0f/s\n", manyCount,
-		median(names[0], func(f figures) float64 { return f.ownPerSecond }))
+	fmt.Printf("\n`millrace bench` instead of the Go client, %d in flight: %.0f/s\n", inFlightCount,
+		median(names[0], func(f results) float64 { return f.benchPerSecond }))
 }
 
-func measure(name, binary, dir string, each time.Duration) (got figures, err error) {
+func measure(name, binary, dir string, duration time.Duration) (got results, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	data, err := os.MkdirTemp(dir, "cluster-peers-")
 	if err != nil {
 		return got, err
 	}
-	var of contender
+	var cluster contender
 	switch name {
 	case "Millrace":
-		of = &millrace{binary: binary}
+		cluster = &millrace{binary: binary}
 	case "etcd":
-		of = &etcd{}
+		cluster = &etcd{}
 	default:
-		of = &jetStream{}
+		cluster = &jetStream{}
 	}
 	defer func() {
-		for _, process := range of.processes() {
+		for _, process := range cluster.processes() {
 			_ = process.Process.Kill()
 			_ = process.Wait()
 		}
 		_ = os.RemoveAll(data)
 	}()
-	if err := of.start(ctx, data); err != nil {
+	if err := cluster.start(ctx, data); err != nil {
 		return got, err
 	}
-	took, err := appendFor(ctx, of, each)
+	latencies, err := appendFor(ctx, cluster, duration)
 	if err != nil {
 		return got, err
 	}
-	got.p50, got.p99 = took[len(took)/2], took[len(took)*99/100]
-	many, stop := context.WithTimeout(ctx, each)
+	got.p50, got.p99 = latencies[len(latencies)/2], latencies[len(latencies)*99/100]
+	throughputCtx, stop := context.WithTimeout(ctx, duration)
 	defer stop()
-	begun := time.Now()
-	count, err := of.appendMany(many)
+	startedAt := time.Now()
+	count, err := cluster.appendMany(throughputCtx)
 	if err != nil {
 		return got, err
 	}
-	got.perSecond = float64(count) / time.Since(begun).Seconds()
-	if ours, is := of.(*millrace); is {
-		if got.ownPerSecond, err = ours.bench(ctx, data, each); err != nil {
+	got.perSecond = float64(count) / time.Since(startedAt).Seconds()
+	if millraceCluster, ok := cluster.(*millrace); ok {
+		if got.benchPerSecond, err = millraceCluster.bench(ctx, data, duration); err != nil {
 			return got, err
 		}
 	}
-	got.gap, err = gap(ctx, of)
+	got.gap, err = gap(ctx, cluster)
 	return got, err
 }
 
-// How long appends took, one after the other, the shortest first.
-func appendFor(ctx context.Context, of contender, each time.Duration) (took []time.Duration, err error) {
-	for begun := time.Now(); time.Since(begun) < each; {
-		one := time.Now()
-		if err := of.append(ctx); err != nil {
+// appendFor appends sequentially for the given duration and returns the latencies in ascending order.
+func appendFor(ctx context.Context, cluster contender, duration time.Duration) (latencies []time.Duration, err error) {
+	for startedAt := time.Now(); time.Since(startedAt) < duration; {
+		sentAt := time.Now()
+		if err := cluster.append(ctx); err != nil {
 			return nil, err
 		}
-		took = append(took, time.Since(one))
+		latencies = append(latencies, time.Since(sentAt))
 	}
-	slices.Sort(took)
-	return took, nil
+	slices.Sort(latencies)
+	return latencies, nil
 }
 
-// The longest time without an acknowledgement while the leader's process is killed. A client tries again until it is taken.
-func gap(ctx context.Context, of contender) (longest time.Duration, err error) {
-	leader, err := of.leader(ctx)
+// gap kills the leader and returns the longest time without an acknowledgement. The client retries failed appends.
+func gap(ctx context.Context, cluster contender) (longest time.Duration, err error) {
+	leader, err := cluster.leader(ctx)
 	if err != nil {
 		return 0, err
 	}
-	time.AfterFunc(time.Second, func() { _ = of.processes()[leader].Process.Kill() })
+	time.AfterFunc(time.Second, func() { _ = cluster.processes()[leader].Process.Kill() })
 	last := time.Now()
-	for begun := last; time.Since(begun) < 15*time.Second; {
-		once, cancel := context.WithTimeout(ctx, time.Second)
-		err := of.append(once)
+	for startedAt := last; time.Since(startedAt) < 15*time.Second; {
+		attemptCtx, cancel := context.WithTimeout(ctx, time.Second)
+		err := cluster.append(attemptCtx)
 		cancel()
 		if err != nil {
 			time.Sleep(5 * time.Millisecond)
@@ -178,18 +180,18 @@ func gap(ctx context.Context, of contender) (longest time.Duration, err error) {
 	return max(longest, time.Since(last)), ctx.Err()
 }
 
-// Many callers of append, as clients without sessions have them.
-func manyAppends(ctx context.Context, one func(context.Context) error) (int, error) {
+// manyAppends calls appendOne from many goroutines, which is how clients without sessions get concurrency.
+func manyAppends(ctx context.Context, appendOne func(context.Context) error) (int, error) {
 	var (
 		all    sync.WaitGroup
 		lock   sync.Mutex
 		count  int
 		failed error
 	)
-	for range manyCount {
+	for range inFlightCount {
 		all.Go(func() {
 			for ctx.Err() == nil {
-				err := one(ctx)
+				err := appendOne(ctx)
 				lock.Lock()
 				if err == nil {
 					count++
@@ -207,7 +209,7 @@ func manyAppends(ctx context.Context, one func(context.Context) error) (int, err
 	return count, failed
 }
 
-// Starts a node; what it says goes to a file beside its data.
+// spawn starts a node and redirects its output to a log file next to its data.
 func spawn(dir, name string, arguments ...string) (*exec.Cmd, error) {
 	out, err := os.Create(filepath.Join(dir, name+".log"))
 	if err != nil {
@@ -219,7 +221,7 @@ func spawn(dir, name string, arguments ...string) (*exec.Cmd, error) {
 	return process, process.Start()
 }
 
-// Starts this program once for each node of another server.
+// spawnNodes runs this program once for each node of an embedded server.
 func spawnNodes(dir, kind string) (nodes []*exec.Cmd, err error) {
 	for node := range nodesCount {
 		process, err := spawn(dir, fmt.Sprint("node-", node), "/proc/self/exe", kind, fmt.Sprint(node), filepath.Join(dir, fmt.Sprint(node)))
@@ -231,11 +233,12 @@ func spawnNodes(dir, kind string) (nodes []*exec.Cmd, err error) {
 	return nodes, nil
 }
 
-// Tries until it works. Who is asked too early may never answer.
-func insist(ctx context.Context, what func(context.Context) error) error {
+// retry calls operation until it succeeds. Each attempt has a timeout, because a node that is starting may never
+// respond.
+func retry(ctx context.Context, operation func(context.Context) error) error {
 	for {
-		once, cancel := context.WithTimeout(ctx, 2*time.Second)
-		err := what(once)
+		attemptCtx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		err := operation(attemptCtx)
 		cancel()
 		if err == nil {
 			return nil

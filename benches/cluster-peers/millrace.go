@@ -16,9 +16,10 @@ import (
 type millrace struct {
 	binary string
 	nodes  []*exec.Cmd
-	// The same streams through each node, and the node that is asked now: another one when it does not answer, as behind a balancer.
+	// Clients for the same streams through each node, and the index of the current node. After an error the client
+	// switches to the next node, as it would behind a load balancer.
 	streams [nodesCount][]*s2.StreamClient
-	at      int
+	current int
 	next    int
 }
 
@@ -37,10 +38,10 @@ func (m *millrace) start(ctx context.Context, dir string) error {
 		}
 		m.nodes, peers = append(m.nodes, process), append(peers, peer)
 	}
-	err := insist(ctx, func(ctx context.Context) error {
-		said, err := exec.CommandContext(ctx, m.binary, peers...).CombinedOutput()
+	err := retry(ctx, func(ctx context.Context) error {
+		output, err := exec.CommandContext(ctx, m.binary, peers...).CombinedOutput()
 		if err != nil {
-			return fmt.Errorf("%w: %s", err, said)
+			return fmt.Errorf("%w: %s", err, output)
 		}
 		return nil
 	})
@@ -55,9 +56,9 @@ func (m *millrace) start(ctx context.Context, dir string) error {
 		})
 	}
 	client, basin := clients[0], clients[0].Basin("cluster-peers")
-	ensure := func(what func(context.Context) error) error {
-		return insist(ctx, func(ctx context.Context) error {
-			if err := what(ctx); err != nil && !strings.Contains(err.Error(), "exist") {
+	ensure := func(operation func(context.Context) error) error {
+		return retry(ctx, func(ctx context.Context) error {
+			if err := operation(ctx); err != nil && !strings.Contains(err.Error(), "exist") {
 				return err
 			}
 			return nil
@@ -81,8 +82,8 @@ func (m *millrace) start(ctx context.Context, dir string) error {
 			m.streams[node] = append(m.streams[node], client.Basin("cluster-peers").Stream(name))
 		}
 	}
-	// After some seconds the node that is asked leads them.
-	for begun := time.Now(); time.Since(begun) < 5*time.Second; {
+	// Warm up for a few seconds, so that leadership of the streams moves to the node that receives the appends.
+	for startedAt := time.Now(); time.Since(startedAt) < 5*time.Second; {
 		if err := m.append(ctx); err != nil {
 			return err
 		}
@@ -90,7 +91,7 @@ func (m *millrace) start(ctx context.Context, dir string) error {
 	return nil
 }
 
-func (m *millrace) leader(context.Context) (int, error) { return m.at, nil }
+func (m *millrace) leader(context.Context) (int, error) { return m.current, nil }
 
 func input() *s2.AppendInput {
 	return &s2.AppendInput{Records: []s2.AppendRecord{{Body: make([]byte, recordBytes)}}}
@@ -98,20 +99,20 @@ func input() *s2.AppendInput {
 
 func (m *millrace) append(ctx context.Context) error {
 	m.next++
-	_, err := m.streams[m.at][m.next%streamsCount].Append(ctx, input())
+	_, err := m.streams[m.current][m.next%streamsCount].Append(ctx, input())
 	if err != nil {
-		m.at = (m.at + 1) % nodesCount
+		m.current = (m.current + 1) % nodesCount
 	}
 	return err
 }
 
 func (m *millrace) appendMany(ctx context.Context) (int, error) {
-	session, err := m.streams[m.at][0].AppendSession(context.WithoutCancel(ctx), nil)
+	session, err := m.streams[m.current][0].AppendSession(context.WithoutCancel(ctx), nil)
 	if err != nil {
 		return 0, err
 	}
 	defer session.Close()
-	tickets, count := make(chan *s2.BatchSubmitTicket, manyCount), 0
+	tickets, count := make(chan *s2.BatchSubmitTicket, inFlightCount), 0
 	failed := make(chan error, 1)
 	go func() {
 		defer close(tickets)
@@ -143,13 +144,14 @@ func (m *millrace) appendMany(ctx context.Context) (int, error) {
 	}
 }
 
-// What `millrace bench` gets out of the same nodes with as many records of one session under way: it leaves them more of the processors.
-func (m *millrace) bench(ctx context.Context, dir string, each time.Duration) (float64, error) {
+// bench measures single-session throughput on the same nodes with `millrace bench`, with the same number of records in
+// flight. That client leaves more CPU for the nodes.
+func (m *millrace) bench(ctx context.Context, dir string, duration time.Duration) (float64, error) {
 	out := filepath.Join(dir, "bench.json")
-	said, err := exec.CommandContext(ctx, m.binary, "bench", "--endpoint", fmt.Sprintf("http://127.0.0.%d:18080", m.at+1), "--scenario", "session-single",
-		"--duration", each.String(), "--repeat", "1", "--no-floors", "--json", out).CombinedOutput()
+	output, err := exec.CommandContext(ctx, m.binary, "bench", "--endpoint", fmt.Sprintf("http://127.0.0.%d:18080", m.current+1), "--scenario", "session-single",
+		"--duration", duration.String(), "--repeat", "1", "--no-floors", "--json", out).CombinedOutput()
 	if err != nil {
-		return 0, fmt.Errorf("%w: %s", err, said)
+		return 0, fmt.Errorf("%w: %s", err, output)
 	}
 	text, err := os.ReadFile(out)
 	if err != nil {

@@ -23,13 +23,13 @@ func serveNats(node int, dir string) error {
 	for other := range nodesCount {
 		options.Routes = append(options.Routes, &url.URL{Scheme: "nats", Host: fmt.Sprintf("127.0.0.1:%d", natsRoutePort+other)})
 	}
-	running, err := server.NewServer(options)
+	instance, err := server.NewServer(options)
 	if err != nil {
 		return err
 	}
-	running.ConfigureLogger()
-	running.Start()
-	running.WaitForShutdown()
+	instance.ConfigureLogger()
+	instance.Start()
+	instance.WaitForShutdown()
 	return nil
 }
 
@@ -46,7 +46,7 @@ func (j *jetStream) start(ctx context.Context, dir string) error {
 		return err
 	}
 	servers := fmt.Sprintf("nats://127.0.0.1:%d,nats://127.0.0.1:%d,nats://127.0.0.1:%d", natsPort, natsPort+1, natsPort+2)
-	return insist(ctx, func(ctx context.Context) error {
+	return retry(ctx, func(ctx context.Context) error {
 		connection, err := nats.Connect(servers, nats.MaxReconnects(-1), nats.ReconnectWait(20*time.Millisecond))
 		if err != nil {
 			return err

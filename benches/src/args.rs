@@ -1,86 +1,85 @@
-//! What the user may ask of `millrace bench`. Every number left out falls back to the scenario's own default,
-//! which `settings` knows.
+//! Command-line arguments of `millrace bench`. An omitted value uses the scenario's default.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-/// Drives a running server and measures it beside the floors of the machine.
+/// Benchmark a running server against raw disk and loopback baselines.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
-    /// Server to drive.
+    /// URL of the server to benchmark.
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     pub endpoint: String,
-    /// PEM file with the certificate that an `https://` endpoint shows, or of who signed it.
+    /// PEM file with the certificate of an `https://` endpoint, or with its CA certificate.
     #[arg(long)]
     pub ca: Option<PathBuf>,
-    /// Access token that requests carry.
+    /// Access token to send with each request.
     #[arg(long, env = "S2_ACCESS_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// Scenarios to run, comma separated. Without this and `--all`: the appends' four main figures.
+    /// Scenarios to run, comma separated [default: unary-latency, session-single, unary-small, session-bulk].
     #[arg(long, value_enum, value_delimiter = ',')]
     pub scenario: Vec<Scenario>,
     /// Run every scenario.
     #[arg(long, conflicts_with = "scenario")]
     pub all: bool,
-    /// Repetitions of each scenario; the table shows their median [default: 5, with --quick 1].
+    /// Repetitions of each scenario; the report shows the median [default: 5, with --quick 1].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub repeat: Option<u32>,
-    /// How long each repetition measures, e.g. `10` or `500ms` [default: 10s, with --quick 2s].
+    /// Measurement time per repetition, e.g. `10` or `500ms` [default: 10s, with --quick 2s].
     #[arg(long, value_parser = parse_duration)]
     pub duration: Option<Duration>,
-    /// Appends in flight, in total; of `catch-up`, sessions that read a part of the stream each.
+    /// Total appends in flight. For `catch-up`, the number of sessions that each read a part of the stream.
     #[arg(long, value_parser = parse_count)]
     pub concurrency: Option<usize>,
-    /// Bytes of a record's body.
+    /// Size of each record body, e.g. `100` or `64KiB`.
     #[arg(long, value_parser = parse_bytes)]
     pub record_bytes: Option<u64>,
-    /// Streams the load is spread over.
+    /// Number of streams to spread the load over.
     #[arg(long, value_parser = parse_count)]
     pub streams: Option<usize>,
-    /// Appends per second: open loop, measured from the intended send time. Without it the loop is closed.
+    /// Appends per second in an open loop, with latency measured from the scheduled send time [default: closed loop].
     #[arg(long, value_parser = parse_rate)]
     pub rate: Option<f64>,
-    /// Threads of the generator, each with its own runtime.
+    /// Number of load generator threads, each with its own runtime.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub threads: u16,
-    /// Unary appends over HTTP/2 instead of HTTP/1.1.
+    /// Send unary appends over HTTP/2 instead of HTTP/1.1.
     #[arg(long)]
     pub http2: bool,
-    /// Appends and append sessions over gRPC instead of REST and s2s; reads stay with s2s.
+    /// Send appends and append sessions over gRPC instead of REST and s2s. Reads still use s2s.
     #[arg(long)]
     pub grpc: bool,
-    /// HTTP version of sessions: 2 (prior knowledge), or 1 (chunked, the cheapest for the generator).
+    /// HTTP version of sessions: 2 (prior knowledge) or 1 (chunked, which costs the generator the least CPU).
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
     pub session_http: u8,
-    /// Directory for the scratch file of the device floor; it should be on the server's disk.
+    /// Directory for the scratch file of the disk baseline. It should be on the same disk as the server's data.
     #[arg(long, default_value = ".")]
     pub floor_dir: PathBuf,
-    /// Do not measure the floors.
+    /// Skip the disk and loopback baselines.
     #[arg(long)]
     pub no_floors: bool,
-    /// Bytes of the stream that `catch-up` and `busy-readers` read [default: 2GiB, with --quick 128MiB].
+    /// Size of the stream that `catch-up` and `busy-readers` read [default: 2GiB, with --quick 128MiB].
     #[arg(long, value_parser = parse_bytes)]
     pub catch_up_bytes: Option<u64>,
-    /// Sessions that `idle-tails` and `open-sessions` open [default: 10000, with --quick 500].
+    /// Number of sessions that `idle-tails` and `open-sessions` open [default: 10000, with --quick 500].
     #[arg(long, value_parser = parse_count)]
     pub tails: Option<usize>,
-    /// Process whose CPU and memory are reported beside the figures.
+    /// Process ID of the server, to include its CPU and memory use in the report.
     #[arg(long)]
     pub server_pid: Option<u32>,
-    /// Write every repetition and the machine's description to this file.
+    /// Write the results of every repetition and a description of the machine to this JSON file.
     #[arg(long)]
     pub json: Option<PathBuf>,
-    /// Small and short: shows that everything works, not how fast.
+    /// Run a short smoke test. The results are not meaningful as measurements.
     #[arg(long)]
     pub quick: bool,
 }
 
-/// A figure the run can produce.
+/// A benchmark scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Scenario {
-    /// Latency of a lone 1 KiB append over a kept-alive connection.
+    /// Latency of sequential 1 KiB appends over a keep-alive connection.
     UnaryLatency,
     /// Single-record appends per second in sessions.
     SessionSingle,
@@ -94,28 +93,28 @@ pub enum Scenario {
     /// MiB/s of 64 sessions on 64 streams.
     #[value(name = "sessions-64")]
     Sessions64,
-    /// MiB/s of one read session over a long stream, from its start.
+    /// MiB/s of one session that reads a long stream from the start.
     CatchUp,
     /// Time from append to delivery at a tailing reader.
     TailLatency,
     /// Append latency with many tailing readers of the same stream.
     TailFanout,
-    /// p99 of a lone append beside a hundred readers that take all they get.
+    /// p99 latency of sequential appends while 100 readers read at full speed.
     BusyReaders,
-    /// Append latency when the appends go round very many streams.
+    /// Append latency when appends are spread over very many streams.
     ManyStreams,
     /// Creation of a million streams.
     MillionStreams,
-    /// CPU that idle tailing readers cost the server.
+    /// Server CPU used by idle tailing readers.
     IdleTails,
-    /// Append latency, and memory of the server, with very many open sessions that do nothing.
+    /// Append latency and server memory with very many idle sessions.
     OpenSessions,
-    /// The generator's own ceiling, against a server that does nothing.
+    /// Maximum throughput of the load generator itself, against a no-op server.
     Null,
 }
 
 impl Scenario {
-    /// All of them, in the order they run.
+    /// All scenarios, in execution order.
     pub(crate) const ALL: [Self; 15] = [
         Self::UnaryLatency,
         Self::SessionSingle,
@@ -134,11 +133,11 @@ impl Scenario {
         Self::Null,
     ];
 
-    /// What runs when the user names nothing.
+    /// The scenarios that run by default.
     pub(crate) const DEFAULT: [Self; 4] =
         [Self::UnaryLatency, Self::SessionSingle, Self::UnarySmall, Self::SessionBulk];
 
-    /// The name on the command line and in the report.
+    /// Returns the name used on the command line and in the report.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::UnaryLatency => "unary-latency",
@@ -160,10 +159,11 @@ impl Scenario {
     }
 }
 
-/// `10`, `2.5s`, `500ms`, `2m`.
+/// Parses a duration such as `10`, `2.5s`, `500ms` or `2m`.
 ///
 /// # Errors
-/// What is wrong with the text; also below 100 ms and above a day.
+///
+/// Fails if the text is malformed, or the duration is below 100 ms or above one day.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = split_unit(text);
     let seconds = match unit {
@@ -179,7 +179,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// `100`, `64k`, `64KiB`, `2GiB`: powers of 1024.
+/// Parses a size such as `100`, `64k`, `64KiB` or `2GiB`. Units are powers of 1024.
 fn parse_bytes(text: &str) -> Result<u64, String> {
     let (number, unit) = split_unit(text);
     let shift = match unit.to_ascii_lowercase().as_str() {
@@ -190,7 +190,7 @@ fn parse_bytes(text: &str) -> Result<u64, String> {
         other => return Err(format!("unknown unit `{other}`: use KiB, MiB or GiB")),
     };
     let number: u64 = number.parse().map_err(|_| "not a whole number".to_owned())?;
-    number.checked_mul(1 << shift).filter(|bytes| *bytes <= BYTES_MAX).ok_or_else(|| "too many bytes".to_owned())
+    number.checked_mul(1 << shift).filter(|bytes| *bytes <= BYTES_MAX).ok_or_else(|| "size is too large".to_owned())
 }
 
 fn parse_count(text: &str) -> Result<usize, String> {

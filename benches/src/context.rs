@@ -1,4 +1,4 @@
-//! What one repetition of a scenario is given.
+//! The inputs of one repetition of a scenario.
 
 use std::sync::Arc;
 
@@ -6,14 +6,14 @@ use crate::progress::Progress;
 use crate::recorder::Stop;
 use crate::settings::{Endpoint, Settings};
 
-/// Everything a repetition needs.
+/// The settings and shared state of one repetition.
 #[derive(Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) endpoint: Endpoint,
-    /// A basin that nobody else uses.
+    /// A basin that only this scenario uses.
     pub(crate) basin: String,
-    /// From 0.
+    /// Index of the repetition, starting at 0.
     pub(crate) repetition: u32,
     pub(crate) stop: Stop,
     pub(crate) progress: Arc<Progress>,

@@ -1,4 +1,4 @@
-//! Why a request failed. The text is what the report groups failures by, so it names no request.
+//! Client errors. The report groups failures by message, so messages must not identify individual requests.
 
 use std::fmt;
 use std::io;
@@ -8,22 +8,22 @@ use api::ApiError;
 /// A failed request or session.
 #[derive(Debug)]
 pub enum ClientError {
-    /// The connection broke or was never made.
+    /// The connection failed or could not be established.
     Io(io::Error),
-    /// The HTTP/2 connection or stream broke.
+    /// The HTTP/2 connection or stream failed.
     Http2(hyper::Error),
-    /// An answer other than success.
+    /// A response with an error status.
     Status {
         /// The HTTP status.
         status: u16,
-        /// What the answer said, shortened.
+        /// The response body, truncated.
         body: String,
     },
-    /// An answer that breaks the protocol or its promises.
+    /// A response that violates the protocol or its guarantees.
     Wrong(&'static str),
-    /// An answer that is not of the protocol at all.
+    /// A response that cannot be decoded.
     Undecodable(ApiError),
-    /// The answer ended early.
+    /// The response ended early.
     Closed,
 }
 
@@ -31,13 +31,13 @@ pub enum ClientError {
 pub(crate) type Result<T> = std::result::Result<T, ClientError>;
 
 impl ClientError {
-    /// An answer that is no success.
+    /// Creates the error for a response with an error status.
     pub(crate) fn status(status: u16, body: &[u8]) -> Self {
         let shown = &body[..body.len().min(BODY_BYTES_SHOWN_MAX)];
         Self::Status { status, body: String::from_utf8_lossy(shown).into_owned() }
     }
 
-    /// Whether nothing listens at the server's address.
+    /// Returns true if the connection was refused, which means that no server is listening.
     pub(crate) fn is_refused_connection(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused)
     }
@@ -52,9 +52,9 @@ impl fmt::Display for ClientError {
                 None => write!(f, "http/2: {error}"),
             },
             Self::Status { status, body } => write!(f, "status {status}: {body}"),
-            Self::Wrong(what) => write!(f, "wrong answer: {what}"),
-            Self::Undecodable(error) => write!(f, "undecodable answer: {error}"),
-            Self::Closed => f.write_str("the server ended the answer early"),
+            Self::Wrong(what) => write!(f, "invalid response: {what}"),
+            Self::Undecodable(error) => write!(f, "cannot decode response: {error}"),
+            Self::Closed => f.write_str("the server ended the response early"),
         }
     }
 }

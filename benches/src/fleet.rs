@@ -1,5 +1,5 @@
-//! Runs one piece of load on the generator's threads: each has its own single-threaded runtime and its own
-//! notebook, so that nothing is shared on the path of an append.
+//! Worker threads of the load generator. Each worker has its own single-threaded runtime and its own recorder, so
+//! workers share no measurement state on the append path.
 
 use std::rc::Rc;
 use std::thread;
@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::pace::Pace;
 use crate::recorder::{Load, Recorder, Stop, Window};
 
-/// A thread's place among the others.
+/// The index and recorder of one worker thread.
 #[derive(Debug)]
 pub(crate) struct Seat {
     pub(crate) index: usize,
@@ -20,26 +20,26 @@ pub(crate) struct Seat {
 }
 
 impl Seat {
-    /// This seat's part of `total` things, as a range: the parts are disjoint and cover it.
+    /// Returns this worker's part of `0..total`. The parts of all workers are disjoint and cover the range.
     pub(crate) const fn share(&self, total: usize) -> std::ops::Range<usize> {
         total * self.index / self.count..total * (self.index + 1) / self.count
     }
 
-    /// This seat's part of `rate`, or a closed loop.
+    /// Starts a pacer for this worker's share of `rate`, or a closed loop if there is no rate.
     pub(crate) fn pace(&self, rate: Option<f64>) -> std::io::Result<Pace> {
         Pace::start(rate, self.index, self.count)
     }
 }
 
-/// What the threads brought back.
+/// The merged results of all workers.
 #[derive(Debug)]
 pub(crate) struct Outcome<T> {
     pub(crate) load: Load,
-    /// One per thread that was not given up.
+    /// The result of each worker that was not cancelled.
     pub(crate) results: Vec<T>,
-    /// Length of the window, or of the work when it knew its own end.
+    /// Length in seconds of the measurement window, or of the work if the window is unbounded.
     pub(crate) seconds: f64,
-    /// CPU time of the threads, and how long they ran, set-up included.
+    /// Total CPU time of the workers. This and `elapsed` include setup.
     pub(crate) cpu: Duration,
     pub(crate) ran: Duration,
 }
@@ -54,7 +54,7 @@ impl<T> Outcome<T> {
     }
 }
 
-/// Runs `work` on `threads` threads within `window` and merges what they saw.
+/// Runs `work` on `threads` worker threads during `window`, and merges their measurements.
 pub(crate) fn run<T, F, Fut>(context: &Context<'_>, window: Window, threads: usize, work: F) -> Outcome<T>
 where
     T: Send,
@@ -95,7 +95,7 @@ fn cpu_time_of_this_thread() -> Duration {
     Duration::new(u64::try_from(used.tv_sec).unwrap_or(0), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
 
-/// One thread's runtime: `work`, until it is done or has to be given up.
+/// Runs `work` on a new runtime until it completes or is cancelled.
 fn sit<T>(recorder: &Recorder, stop: &Stop, window: Window, work: impl Future<Output = T>) -> Option<T> {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -118,7 +118,7 @@ fn sit<T>(recorder: &Recorder, stop: &Stop, window: Window, work: impl Future<Ou
     })
 }
 
-/// Ends when waiting for the work has no more use; with the reason if that is a failure.
+/// Completes when the work should be cancelled. Returns a message if the cancellation counts as a failure.
 async fn patience(stop: &Stop, window: Window) -> Option<&'static str> {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -127,15 +127,15 @@ async fn patience(stop: &Stop, window: Window) -> Option<&'static str> {
             return None;
         }
         if window.to.is_some_and(|to| Instant::now() >= to + DRAIN_MAX) {
-            return Some("an operation was not answered within 15 s after the end of the measurement");
+            return Some("an operation did not complete within 15 s after the measurement ended");
         }
     }
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long an interrupted thread may take to end by itself.
+/// Time that an interrupted worker gets to finish before it is cancelled.
 const INTERRUPT_GRACE: Duration = Duration::from_millis(500);
-/// How long operations in flight at the end of the window are waited for; then they count as one failure.
+/// Time to wait for operations in flight after the window closes. The remaining operations count as one failure.
 const DRAIN_MAX: Duration = Duration::from_secs(15);
 
 #[cfg(test)]

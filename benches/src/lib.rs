@@ -1,11 +1,13 @@
-//! The load generator behind `millrace bench`: it drives a running server through the public S2 API, and measures
-//! in the same run what the device and the loopback could do at best.
+//! The load generator of `millrace bench`. It drives a running server through the public S2 API, and measures disk and
+//! loopback baselines in the same run.
 //!
-//! It promises: no coordinated omission (an open loop measures from the intended send time), no failure hidden
-//! (each is counted and shown, and the exit status tells), bounded memory, and little CPU, because it shares the
-//! machine with the server it measures.
+//! Design goals:
 //!
-//! Its HTTP/1.1 client serves `millrace verify` as well.
+//! - No coordinated omission: an open loop measures latency from the scheduled send time.
+//! - No hidden failures: every failure is counted, reported and reflected in the exit status.
+//! - Bounded memory and low CPU use, because the generator shares the machine with the server.
+//!
+//! `millrace verify` also uses this crate's HTTP/1.1 client.
 
 mod args;
 mod client;

@@ -1,4 +1,4 @@
-//! The machine a run was made on: figures without it mean nothing.
+//! A description of the benchmark machine, which is needed to interpret the results.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
-/// What the JSON says about the machine.
+/// The machine description in the JSON report.
 #[derive(Debug, Serialize)]
 pub(crate) struct Machine {
     date: String,
@@ -15,11 +15,11 @@ pub(crate) struct Machine {
     cpus: usize,
     cpu_model: String,
     memory_bytes: u64,
-    /// The device under the floor directory; absent when the floors are not measured.
+    /// The device that holds the baseline directory. Absent if baselines are disabled.
     disk: Option<Disk>,
 }
 
-/// A block device as the kernel describes it; what it does not say is absent.
+/// A block device as described by sysfs. Attributes that the kernel does not report are absent.
 #[derive(Debug, Serialize)]
 struct Disk {
     device: String,
@@ -47,7 +47,7 @@ impl Machine {
         }
     }
 
-    /// One line for the terminal.
+    /// Returns a one-line summary for the terminal.
     pub(crate) fn line(&self) -> String {
         let gib = self.memory_bytes as f64 / f64::from(1 << 30);
         let disk = self.disk.as_ref().map_or(String::new(), |disk| {
@@ -59,14 +59,14 @@ impl Machine {
 }
 
 impl Disk {
-    /// `None` when the directory's file system has no block device of its own.
+    /// Describes the device that holds `dir`. Returns `None` if the file system has no block device.
     fn under(dir: &Path) -> Option<Self> {
         let dev = fs::metadata(dir).ok()?.dev();
         let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(dev), rustix::fs::minor(dev));
         let mut sys = fs::canonicalize(link).ok()?;
         let device = sys.file_name()?.to_string_lossy().into_owned();
         if !sys.join("queue").exists() {
-            // A partition: the queue is its disk's.
+            // A partition uses the queue of its parent disk.
             sys.pop();
         }
         let queue = |name: &str| read_line(&sys.join("queue").join(name));
@@ -87,12 +87,12 @@ fn read_line(path: &Path) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-/// Of the first line `key : value`.
+/// Returns the value of the first `key : value` line with this key.
 fn value_of<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().filter_map(|line| line.split_once(':')).find(|(k, _)| k.trim() == key).map(|(_, v)| v.trim())
 }
 
-/// RFC 3339, in seconds.
+/// Formats a time as RFC 3339, with a precision of seconds.
 fn utc(time: SystemTime) -> String {
     let seconds = time.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
     let (year, month, day) = civil_date(seconds / 86_400);
@@ -100,7 +100,8 @@ fn utc(time: SystemTime) -> String {
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", of_day / 3600, of_day / 60 % 60, of_day % 60)
 }
 
-/// Gregorian date of a day counted from 1970-01-01. Years are counted from March, so that the leap day is the last.
+/// Returns the Gregorian date that is `days` after 1970-01-01. Years start in March, so that a leap day is the last day
+/// of its year.
 const fn civil_date(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let (era, of_era) = (days / 146_097, days % 146_097);

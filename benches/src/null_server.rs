@@ -1,4 +1,4 @@
-//! A server that does nothing but answer: what the generator reaches against it is the generator's own ceiling.
+//! A no-op server that acknowledges every request. It reveals the maximum throughput of the load generator itself.
 
 use std::convert::Infallible;
 use std::io;
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use crate::client::codec;
 use crate::payload;
 
-/// Runs on a thread of its own until dropped.
+/// A no-op server that runs on its own thread until dropped.
 #[derive(Debug)]
 pub(crate) struct NullServer {
     pub(crate) address: SocketAddr,
@@ -56,7 +56,7 @@ impl Drop for NullServer {
     fn drop(&mut self) {
         self.stop.notify_one();
         if let Some(thread) = self.thread.take() {
-            // Its panic, if any, has been printed and has shown as failed requests.
+            // A panic has already been printed and counted as failed requests.
             let _ = thread.join();
         }
     }
@@ -64,7 +64,7 @@ impl Drop for NullServer {
 
 async fn accept(listener: &TcpListener) {
     while let Ok((socket, _)) = listener.accept().await {
-        // Without it the figures are lower; they are still figures.
+        // A failure here only lowers the results.
         let _ = socket.set_nodelay(true);
         tokio::spawn(async move {
             let mut server = auto::Builder::new(TokioExecutor::new());
@@ -73,7 +73,7 @@ async fn accept(listener: &TcpListener) {
                 .max_concurrent_streams(1000)
                 .initial_stream_window_size(16 << 20)
                 .initial_connection_window_size(16 << 20);
-            // A client that goes away is no news.
+            // Client disconnects are expected.
             let _ = server.serve_connection(TokioIo::new(socket), service_fn(answer)).await;
         });
     }
@@ -90,7 +90,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Answer>, Infallib
         *created.status_mut() = StatusCode::CREATED;
         return Ok(created);
     }
-    // The request has to be read whole before the connection can carry the next one.
+    // The request body must be consumed before the connection can carry the next request.
     if request.into_body().collect().await.is_err() {
         return Ok(Response::new(Answer::Whole(None)));
     }
@@ -104,7 +104,7 @@ enum Answer {
     Session(SessionAcks),
 }
 
-/// One ack for each frame of the request.
+/// A response body with one ack for each request frame.
 struct SessionAcks {
     request: Incoming,
     frames: FrameDecoder,
@@ -156,7 +156,7 @@ impl Body for Answer {
     }
 }
 
-/// `AppendAck` of the record `seq_num`.
+/// Encodes the `AppendAck` for the single record `seq_num`.
 fn ack(seq_num: u64) -> Vec<u8> {
     let at = |seq_num| Position { seq_num, timestamp: 0 };
     proto::append_ack(&AppendAck { start: at(seq_num), end: at(seq_num + 1), tail: at(seq_num + 1) })

@@ -1,8 +1,8 @@
-//! The open loop: when each append is due, however long the ones before it take.
+//! Open-loop pacing: appends are scheduled at a fixed rate, regardless of how long earlier appends take.
 //!
-//! A latency is measured from the intended send time. Were it measured from the actual one, a server that stalls
-//! for a second would be charged for the one append that waited, not for the thousand that should have been sent
-//! meanwhile (coordinated omission). Appends that were due but never sent are charged what they waited at least.
+//! Latency is measured from the scheduled send time, to avoid coordinated omission. Otherwise, a server that stalls for
+//! a second would be charged for one slow append, not for the thousand that should have been sent meanwhile. An append
+//! that was due but never sent is charged the time that it had waited by the end of the window.
 
 use std::cell::Cell;
 use std::io;
@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::recorder::Recorder;
 
-/// Due times at a fixed rate: pure arithmetic.
+/// A fixed-rate schedule of ticks.
 #[derive(Debug, Clone, Copy)]
 struct Schedule {
     start: Instant,
@@ -25,32 +25,33 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// When tick `index` is due.
+    /// Returns the time at which tick `index` is due.
     fn due_at(&self, index: u64) -> Instant {
         let nanos = u128::from(index) * self.interval.as_nanos();
         self.start + Duration::from_nanos(u64::try_from(nanos).expect("a run is shorter than centuries"))
     }
 
-    /// How many ticks are due at `now`.
+    /// Returns the number of ticks that are due at `now`.
     fn due_count(&self, now: Instant) -> u64 {
         match now.checked_duration_since(self.start) {
-            Some(since) => u64::try_from(since.as_nanos() / self.interval.as_nanos()).expect("as above") + 1,
+            Some(since) => u64::try_from(since.as_nanos() / self.interval.as_nanos()).expect("the tick count fits in u64") + 1,
             None => 0,
         }
     }
 }
 
-/// How the workers of one thread take turns.
+/// The pacing of the tasks on one worker thread.
 #[derive(Debug, Clone)]
 pub(crate) enum Pace {
-    /// Each sends as soon as its last append is answered.
+    /// Closed loop: each task sends as soon as its previous append is acknowledged.
     Closed,
-    /// All share a schedule.
+    /// Open loop: all tasks share one schedule.
     Open(Rc<OpenLoop>),
 }
 
 impl Pace {
-    /// The pace of one of `seats` threads that reach `rate` together; closed without a rate. Needs a `LocalSet`.
+    /// Starts the pacer of one of `workers_count` threads that together reach `rate`. Without a rate, the loop is
+    /// closed. Must run inside a `LocalSet`.
     pub(crate) fn start(rate: Option<f64>, seat: usize, seats: usize) -> io::Result<Self> {
         match rate {
             None => Ok(Self::Closed),
@@ -58,7 +59,7 @@ impl Pace {
         }
     }
 
-    /// Waits for the next turn and returns when it was due; `None` when the recorder's window is over.
+    /// Waits for the next tick and returns its scheduled time, or `None` once the measurement window has closed.
     pub(crate) async fn next(&self, recorder: &Recorder) -> Option<Instant> {
         if recorder.is_over() {
             return None;
@@ -69,7 +70,8 @@ impl Pace {
         }
     }
 
-    /// Charges what was due within the window but never sent. To be called once, when the workers are done.
+    /// Records the appends that were due within the window but never sent. Call this once, after all tasks have
+    /// finished.
     pub(crate) fn settle(&self, recorder: &Recorder) {
         let Self::Open(open) = self else { return };
         let end = recorder.end().unwrap_or_else(Instant::now).min(Instant::now());
@@ -83,7 +85,8 @@ impl Pace {
 #[derive(Debug)]
 pub(crate) struct OpenLoop {
     schedule: Schedule,
-    /// Ticks handed to workers. Invariant: a claimed tick is sent or the window ended before it was due.
+    /// Number of ticks that tasks have claimed. Invariant: a claimed tick is sent, unless the window closed before it
+    /// was due.
     claimed: Cell<u64>,
     /// One permit for each tick that is due and not claimed.
     released: Semaphore,
@@ -92,7 +95,7 @@ pub(crate) struct OpenLoop {
 impl OpenLoop {
     fn start(rate: f64, seat: usize, seats: usize) -> io::Result<Rc<Self>> {
         let interval = Duration::from_secs_f64(seats as f64 / rate).max(Duration::from_nanos(1));
-        // The seats' ticks interleave instead of coinciding.
+        // Stagger the workers so that their ticks interleave.
         let start = Instant::now() + interval.mul_f64(seat as f64 / seats as f64);
         let open = Rc::new(Self {
             schedule: Schedule { start, interval },
@@ -128,14 +131,14 @@ impl OpenLoop {
     }
 }
 
-/// A kernel timer: tokio's own wakes at whole milliseconds, which is longer than an append takes. It is read like a
-/// pipe that carries the number of expirations.
+/// A `timerfd`. Tokio's timer has millisecond resolution, which is longer than an append takes. The descriptor is read
+/// like a pipe that yields the number of expirations.
 struct Timer(Receiver);
 
 impl Timer {
     fn every(interval: Duration) -> io::Result<Self> {
         let fd = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-        // More wake-ups would only cost CPU: ticks that fall due between two are released together.
+        // More frequent wake-ups would only waste CPU. Ticks that fall due between two wake-ups are released together.
         let interval = interval.max(WAKE_INTERVAL_MIN);
         let spec = Timespec {
             tv_sec: i64::try_from(interval.as_secs()).unwrap_or(i64::MAX),
@@ -172,7 +175,7 @@ mod tests {
         assert_eq!(schedule.due_count(schedule.start + Duration::from_millis(9)), 1);
         assert_eq!(schedule.due_count(schedule.start + Duration::from_millis(10)), 2);
         for index in [0, 1, 2, 999] {
-            assert_eq!(schedule.due_count(schedule.due_at(index)), index + 1, "a tick is due when it is due");
+            assert_eq!(schedule.due_count(schedule.due_at(index)), index + 1, "a tick counts as due at its exact time");
         }
     }
 
@@ -206,7 +209,7 @@ mod tests {
             let load = recorder.take();
             assert!((95..=101).contains(&load.unsent), "{} of about 99", load.unsent);
             let summary = load.latencies.summary().expect("charged");
-            assert!(summary.max_us > 90_000.0, "the first unsent one had waited the whole window");
+            assert!(summary.max_us > 90_000.0, "the first unsent append waited for the whole window");
         });
     }
 

@@ -1,4 +1,4 @@
-//! What is appended: batches of incompressible records, encoded once and sent again and again.
+//! Append payloads: batches of incompressible records that are encoded once and sent repeatedly.
 
 use api::AppendConditions;
 use api::proto::{self, AppendRecord};
@@ -10,27 +10,28 @@ use model::varint;
 use crate::recorder::Size;
 use crate::settings::RECORD_OVERHEAD_BYTES;
 
-/// One batch, in the form a unary append and a session want it.
+/// One batch, encoded for unary appends and for sessions.
 #[derive(Debug, Clone)]
 pub(crate) struct Payload {
     /// The `AppendInput` message.
     pub(crate) input: Bytes,
-    /// Its records as fields of the `AppendInput` of gRPC, which numbers them otherwise.
+    /// The records as fields of the gRPC `AppendInput`, which uses different field numbers.
     pub(crate) grpc_records: Bytes,
-    /// The same as a session takes it: as an s2s frame, until a transport says otherwise.
+    /// The batch as a session frame. This is an s2s frame unless a transport has re-encoded it.
     pub(crate) frame: Bytes,
     pub(crate) size: Size,
     /// CRC-32C of each record's body, in order.
     pub(crate) body_crcs: Vec<u32>,
-    /// Metered size of the batch (s2-wire.md 4.1).
+    /// Metered size of the batch in bytes.
     pub(crate) metered_bytes: usize,
 }
 
 impl Payload {
-    /// A batch of `records` records of `record_bytes` each.
+    /// Creates a batch of `records` records of `record_bytes` each.
     ///
     /// # Panics
-    /// When that is no acceptable batch: the caller sized it.
+    ///
+    /// Panics if the batch would be empty or exceed the batch limits.
     pub(crate) fn new(records: usize, record_bytes: usize) -> Self {
         assert!((1..=records_max(record_bytes)).contains(&records), "a batch within its limits");
         let mut noise = Noise(0x9e37_79b9_7f4a_7c15);
@@ -52,43 +53,43 @@ impl Payload {
         }
     }
 
-    /// One record.
+    /// Creates a batch with one record.
     pub(crate) fn single(record_bytes: usize) -> Self {
         Self::new(1, record_bytes)
     }
 
-    /// As many records as a batch may hold.
+    /// Creates the largest batch that the limits allow.
     pub(crate) fn full(record_bytes: usize) -> Self {
         Self::new(records_max(record_bytes), record_bytes)
     }
 
-    /// As many records as fit `batch_bytes`, but at least one.
+    /// Creates a batch with as many records as fit in `batch_bytes`, and at least one.
     pub(crate) fn about(batch_bytes: usize, record_bytes: usize) -> Self {
         let records = (batch_bytes / record_bytes.max(1)).clamp(1, records_max(record_bytes));
         Self::new(records, record_bytes)
     }
 
-    /// How many batches keep about `bytes` metered bytes in flight; at least one.
+    /// Returns the number of batches that keeps about `bytes` metered bytes in flight, and at least one.
     pub(crate) fn window(&self, bytes: usize) -> usize {
         (bytes / self.metered_bytes).max(1)
     }
 }
 
-/// A record as a field of the `AppendInput` of gRPC: only its body.
+/// Encodes a record that has only a body as a field of the gRPC `AppendInput`.
 fn put_record(out: &mut Vec<u8>, body: &[u8]) {
     out.push(2 << 3 | 2);
     varint::push(out, (1 + varint::len(body.len() as u64) + body.len()) as u64);
     put_field(out, 2, body);
 }
 
-/// A field of bytes in protobuf.
+/// Encodes a protobuf bytes field.
 pub(crate) fn put_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.push(number << 3 | 2);
     varint::push(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Most records of this size in one batch.
+/// Returns the maximum number of records of this size in one batch.
 fn records_max(record_bytes: usize) -> usize {
     let by_bytes = usize::try_from(BATCH_METERED_BYTES_MAX).expect("1 MiB") / metered_bytes(record_bytes);
     by_bytes.min(BATCH_RECORDS_MAX)
@@ -98,12 +99,12 @@ fn metered_bytes(record_bytes: usize) -> usize {
     record_bytes + usize::try_from(RECORD_OVERHEAD_BYTES).expect("8")
 }
 
-/// An uncompressed regular s2s frame.
+/// Encodes an uncompressed regular s2s frame.
 pub(crate) fn frame(payload: &[u8]) -> Bytes {
     [&s2s::frame_header(payload.len(), Flags::default()), payload].concat().into()
 }
 
-/// SplitMix64: bytes that no server can compress, the same in every run.
+/// A SplitMix64 generator of deterministic, incompressible bytes.
 #[derive(Debug)]
 struct Noise(u64);
 

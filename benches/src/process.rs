@@ -1,26 +1,26 @@
-//! What a process has used, from `/proc`.
+//! CPU and memory use of a process, read from `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
-/// User and system time of all threads of a process so far; `None` when there is no such process.
+/// Returns the total user and system time of all threads of a process, or `None` if the process does not exist.
 pub(crate) fn cpu_time(pid: u32) -> Option<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let ticks = cpu_ticks(&stat)?;
     Some(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
 }
 
-/// Resident memory of a process in bytes.
+/// Returns the resident memory of a process in bytes.
 pub(crate) fn resident_bytes(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? << 10)
 }
 
-/// utime + stime of `/proc/PID/stat`. The process's name stands in parentheses and may hold spaces.
+/// Parses utime + stime from `/proc/PID/stat`. The process name is in parentheses and may contain spaces.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    // The third field of the file is the first behind the name; utime is the 14th, stime the 15th.
+    // Field 3 is the first field after the name. utime is field 14, and stime is field 15.
     let at = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     Some(at(14)? + at(15)?)
 }

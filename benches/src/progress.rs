@@ -1,4 +1,4 @@
-//! A line on standard error that shows, while the run goes on, where it is and how fast.
+//! A live progress line on standard error, showing the current phase and throughput.
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Counters that the generator's threads add to, and what they are about.
+/// The counters that workers update, and the label of the current phase.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     operations: AtomicU64,
@@ -26,7 +26,7 @@ impl Progress {
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Names what happens from now on.
+    /// Sets the label of the current phase.
     pub(crate) fn label(&self, label: impl Into<String>) {
         *self.label.lock().unwrap_or_else(PoisonError::into_inner) = label.into();
     }
@@ -52,7 +52,7 @@ impl Drop for Printer {
         self.progress.done.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
-            // A printer that panicked has nothing left to say.
+            // A panic in the printer does not affect the results.
             let _ = thread.join();
         }
     }
@@ -79,13 +79,13 @@ fn print_until_done(progress: &Progress) {
         );
         last = (Instant::now(), operations, bytes);
         let mut stderr = std::io::stderr().lock();
-        // Nobody may be reading; the figures matter more.
+        // Ignore write errors, so that a closed stderr does not abort the run.
         let _ = if rewrites { write!(stderr, "\r\x1b[K{line}") } else { writeln!(stderr, "{line}") };
         let _ = stderr.flush();
     }
 }
 
-/// Clears the progress line, so that what is printed next begins at the margin.
+/// Clears the progress line, so that the next output starts in the first column.
 pub(crate) fn clear_line() {
     let mut stderr = std::io::stderr().lock();
     if stderr.is_terminal() {

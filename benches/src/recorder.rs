@@ -1,4 +1,4 @@
-//! What one thread of the generator has seen: counted while it happens, merged over the threads at the end.
+//! Per-thread recording of latencies, throughput and failures. The recordings are merged at the end of a measurement.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,22 +10,22 @@ use crate::error::ClientError;
 use crate::progress::Progress;
 use crate::stats::Latencies;
 
-/// Why a run ends before its work is done.
+/// The reason why a run stops early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// By Ctrl-C.
+    /// The user pressed Ctrl-C.
     Interrupted,
-    /// Nothing listens where the server should.
+    /// The server refused a connection.
     Unreachable,
 }
 
-/// Set once, by whoever has the first reason: everybody stops at the next opportunity.
+/// A shared stop signal. The first reason wins, and all workers stop at their next opportunity.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Stop(Arc<OnceLock<StopReason>>);
 
 impl Stop {
     pub(crate) fn set(&self, reason: StopReason) {
-        // A later reason changes nothing.
+        // Keep the first reason.
         let _ = self.0.set(reason);
     }
 
@@ -38,22 +38,22 @@ impl Stop {
     }
 }
 
-/// The time that counts. Invariant: `from <= to`.
+/// The measurement window. Invariant: `from <= to`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window {
     pub(crate) from: Instant,
-    /// `None` when the work itself knows its end.
+    /// The end of the window, or `None` if it lasts until the work completes.
     pub(crate) to: Option<Instant>,
 }
 
 impl Window {
-    /// Opens after `warmup` and stays open for `duration`.
+    /// Creates a window that opens after `warmup` and lasts for `duration`.
     pub(crate) fn lasting(warmup: Duration, duration: Duration) -> Self {
         let from = Instant::now() + warmup;
         Self { from, to: Some(from + duration) }
     }
 
-    /// Open from now on.
+    /// Creates a window that opens now and has no end.
     pub(crate) fn unbounded() -> Self {
         Self { from: Instant::now(), to: None }
     }
@@ -63,7 +63,7 @@ impl Window {
     }
 }
 
-/// Failures by their text. Of more than [`FAILURE_KINDS_MAX`] texts the further ones are only counted.
+/// Failure counts by message. Beyond [`FAILURE_KINDS_MAX`] distinct messages, failures count only towards the total.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Failures {
     pub(crate) count: u64,
@@ -93,20 +93,20 @@ impl Failures {
     }
 }
 
-/// The sum of what was seen within the window.
+/// The totals of a measurement window.
 #[derive(Debug)]
 pub(crate) struct Load {
-    /// Of operations begun within the window, whenever they ended.
+    /// Latencies of the operations that started within the window, regardless of when they ended.
     pub(crate) latencies: Latencies,
-    /// Operations that ended within the window.
+    /// Number of operations that completed within the window.
     pub(crate) operations: u64,
-    /// Records of those operations.
+    /// Number of records in the completed operations.
     pub(crate) records: u64,
-    /// Body bytes of those records.
+    /// Body bytes of the records in the completed operations.
     pub(crate) bytes: u64,
-    /// Operations that an open loop should have begun within the window but did not.
+    /// Number of operations that an open loop scheduled within the window but never started.
     pub(crate) unsent: u64,
-    /// At any time, within the window or not.
+    /// All failures, including those outside the window.
     pub(crate) failures: Failures,
 }
 
@@ -139,7 +139,7 @@ pub(crate) struct Size {
     pub(crate) bytes: u64,
 }
 
-/// One thread's notebook.
+/// Records the measurements of one worker thread.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     window: Window,
@@ -158,17 +158,17 @@ impl Recorder {
         Self::new(window, Stop::default(), Arc::default())
     }
 
-    /// Whether no further operation should begin.
+    /// Returns true if no further operations should start.
     pub(crate) fn is_over(&self) -> bool {
         self.stop.is_set() || self.window.to.is_some_and(|to| Instant::now() >= to)
     }
 
-    /// When the window closes, if it does by itself.
+    /// Returns the end of the window, if it is bounded.
     pub(crate) const fn end(&self) -> Option<Instant> {
         self.window.to
     }
 
-    /// An operation that was due at `since` has just succeeded.
+    /// Records the success of an operation that was scheduled at `since`.
     pub(crate) fn succeeded(&self, since: Instant, size: Size) {
         let now = Instant::now();
         self.progress.add(1, size.bytes);
@@ -183,7 +183,8 @@ impl Recorder {
         }
     }
 
-    /// A request or session failed. One that finds nobody listening ends the run: all that follow would find the same.
+    /// Records a failed request or session. A refused connection stops the run, because all later requests would fail
+    /// too.
     pub(crate) fn failed(&self, error: &ClientError) {
         if error.is_refused_connection() {
             self.stop.set(StopReason::Unreachable);
@@ -191,13 +192,13 @@ impl Recorder {
         self.went_wrong(error);
     }
 
-    /// Something went wrong in this process.
+    /// Records any failure, including an error in the generator itself.
     pub(crate) fn went_wrong(&self, what: &impl fmt::Display) {
         self.progress.add_failure();
         self.load.borrow_mut().failures.add(what);
     }
 
-    /// An operation due at `due_at` was not begun before `end`.
+    /// Records an operation that was scheduled at `due_at` but not started before `end`.
     pub(crate) fn unsent(&self, due_at: Instant, end: Instant) {
         if self.window.holds(due_at) {
             let mut load = self.load.borrow_mut();
@@ -206,13 +207,13 @@ impl Recorder {
         }
     }
 
-    /// The notes so far; the notebook is empty afterwards.
+    /// Returns the measurements so far and resets the recorder.
     pub(crate) fn take(&self) -> Load {
         self.load.replace(Load::new())
     }
 }
 
-/// Most texts of failures kept.
+/// Maximum number of distinct failure messages that are kept.
 const FAILURE_KINDS_MAX: usize = 8;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The report: repetitions of a figure as one row with its median, on the terminal and in JSON.
+//! The benchmark report, as a terminal table and as JSON. Each row shows the median of the repetitions of one
+//! measurement.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,31 +14,31 @@ use crate::settings::{Protocol, Settings};
 use crate::stats::{LatencySummary, Spread, ratio};
 use crate::unit::{Better, Unit};
 
-/// The program that measures: figures are kept, and compared with those of later versions.
+/// The build of the load generator. Results record it so that they can be compared across versions.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct Program {
-    /// Its version.
+    /// The program's version.
     pub version: &'static str,
-    /// The commit that it was built from.
+    /// The commit from which the program was built.
     pub commit: &'static str,
 }
 
-/// All repetitions of one figure. Invariant: never empty, and all have the same name.
+/// All repetitions of one measurement. Invariant: there is at least one, and all have the same name.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     name: String,
     unit: Unit,
-    /// Which way the value, and with it the ratio, is better.
+    /// The direction in which the value and the ratio improve.
     better: Better,
     value: Spread,
     floor: Option<Spread>,
-    /// Value ÷ floor of the same repetition.
+    /// The value divided by the baseline of the same repetition.
     ratio: Option<Spread>,
     p50_us: Option<Spread>,
     p99_us: Option<Spread>,
     p999_us: Option<Spread>,
     failures: u64,
-    /// Which way the further numbers of the repetitions are better, where that can be said.
+    /// The direction in which each extra value improves, for those that have one.
     extra_better: BTreeMap<String, Better>,
     repetitions: Vec<Measure>,
 }
@@ -86,12 +87,12 @@ impl Row {
         ]
     }
 
-    /// What the table has no column for, of the last repetition.
+    /// Formats the last repetition's baseline and extra values, and the failures of all repetitions.
     fn notes(&self) -> String {
         let last = self.repetitions.last().expect("a row has a repetition");
         let mut notes = String::new();
         if let Some(floor) = &last.floor {
-            let _ = writeln!(notes, "  floor: {}", floor.what);
+            let _ = writeln!(notes, "baseline: {}", floor.what);
         }
         for (better, heading) in EXTRA_HEADINGS {
             let extra: Vec<String> = last
@@ -114,14 +115,14 @@ impl Row {
     }
 }
 
-/// Every row of the run so far.
+/// The rows of the run so far.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     rows: Vec<Row>,
 }
 
 impl Report {
-    /// Takes the repetitions of one scenario, in the order they were made, and returns them as text.
+    /// Adds the repetitions of one scenario, in execution order, and returns the new rows as text.
     pub(crate) fn add(&mut self, measures: Vec<Measure>) -> String {
         let mut names: Vec<String> = Vec::new();
         for measure in &measures {
@@ -195,7 +196,7 @@ impl Report {
     }
 }
 
-/// Columns as wide as their widest cell; names to the left, numbers to the right.
+/// Formats rows as a table. Text is left-aligned, and numbers are right-aligned.
 fn table(rows: &[Row]) -> String {
     let mut lines = vec![HEADINGS.map(str::to_owned)];
     lines.extend(rows.iter().map(Row::cells));
@@ -214,7 +215,7 @@ fn table(rows: &[Row]) -> String {
     text
 }
 
-/// Three significant digits, or all of a large number's whole part.
+/// Formats a number with about three significant digits, never truncating the integer part.
 fn number(value: f64) -> String {
     let decimals = match value.abs() {
         v if v >= 100.0 => 0,
@@ -227,12 +228,13 @@ fn number(value: f64) -> String {
 
 const COLUMNS: usize = 11;
 const HEADINGS: [&str; COLUMNS] =
-    ["scenario", "value", "unit", "better", "floor", "ratio", "p50 us", "p99 us", "p99.9 us", "repetitions", "failed"];
+    ["scenario", "value", "unit", "better", "baseline", "ratio", "p50 us", "p99 us", "p99.9 us", "repetitions", "failed"];
 const EXTRA_HEADINGS: [(Better, &str); 3] =
     [(Better::Higher, "higher is better: "), (Better::Lower, "lower is better: "), (Better::Neither, "")];
-/// Behind the last table.
+/// Printed after the final table.
 pub(crate) const LEGEND: &str =
-    "better: which way the value is better, and its ratio to the floor; of latencies lower is better";
+    "ratio = value / baseline. The `better` column applies to the value and the ratio; for latencies, lower is \
+     better.";
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,5 @@
-//! One run: scenario by scenario and repetition by repetition, each with its floors around it, then the report.
+//! Orchestration of a benchmark run: executes each repetition of each scenario between two baseline measurements, then
+//! prints the report.
 
 use std::fs;
 use std::process::ExitCode;
@@ -19,7 +20,7 @@ use crate::scenario::Measure;
 use crate::settings::{Endpoint, Settings};
 use crate::unit::Unit;
 
-/// Runs what the arguments ask for and prints the report. Fails when anything failed.
+/// Runs the selected scenarios and prints the report. The exit status is non-zero if any operation failed.
 #[must_use]
 pub fn run(program: Program, args: BenchArgs) -> ExitCode {
     match Run::prepare(program, args) {
@@ -35,12 +36,12 @@ struct Run {
     program: Program,
     settings: Settings,
     machine: Machine,
-    /// `None` when they are not wanted.
+    /// `None` if no baselines are measured.
     floors: Option<Floors>,
     stop: Stop,
     progress: Arc<Progress>,
     report: Report,
-    /// Part of every basin's name, so that no two runs share one.
+    /// A prefix that makes the basin names unique to this run.
     basin_prefix: String,
 }
 
@@ -54,7 +55,8 @@ impl Run {
                 Some(dir) if needs_floors => {
                     let floors = Floors::prepare(dir, settings.quick);
                     Some(floors.map_err(|e| {
-                        format!("scratch file in {}: {e} (see --floor-dir, --no-floors)", dir.display())
+                        format!("cannot create the scratch file in {}: {e}; choose another --floor-dir or pass \
+                         --no-floors", dir.display())
                     })?)
                 }
                 Some(_) | None => None,
@@ -88,7 +90,7 @@ impl Run {
                 progress::clear_line();
                 println!("{text}");
             }
-            // After each scenario: whatever happens to the next ones, these figures are kept.
+            // Write after each scenario, so that the results survive a later failure.
             if let Err(why) = self.write_json() {
                 eprintln!("millrace bench: {why}");
                 return ExitCode::FAILURE;
@@ -105,8 +107,8 @@ impl Run {
                 let Endpoint { authority, address, .. } = &self.settings.endpoint;
                 let place = if *authority == address.to_string() { String::new() } else { format!(" ({address})") };
                 eprintln!(
-                    "millrace bench: connection refused: nothing listens at {authority}{place}, so the run ends here. \
-                     Is the server running? --endpoint says where to look"
+                    "millrace bench: connection refused: no server is listening at {authority}{place}. Start \
+                     the server or correct --endpoint"
                 );
                 ExitCode::from(EXIT_UNREACHABLE)
             }
@@ -118,7 +120,7 @@ impl Run {
         }
     }
 
-    /// All repetitions of one scenario. A repetition that was interrupted is not a measurement and left out.
+    /// Runs all repetitions of one scenario. An interrupted repetition is discarded.
     fn scenario(&self, scenario: Scenario) -> Vec<Measure> {
         let mut measures = Vec::new();
         let mut basin: Option<String> = None;
@@ -129,7 +131,7 @@ impl Run {
                     if self.stop.is_set() {
                         return measures;
                     }
-                    measures.push(failed(scenario, &format!("creating a basin: {error}")));
+                    measures.push(failed(scenario, &format!("cannot create a basin: {error}")));
                     return measures;
                 }
                 basin = Some(name);
@@ -149,7 +151,7 @@ impl Run {
         measures
     }
 
-    /// One repetition between its two floors.
+    /// Runs one repetition, measuring the baseline before and after it.
     fn repetition(&self, scenario: Scenario, repetition: u32, basin: &str, label: &str) -> Vec<Measure> {
         let settings = &self.settings;
         let kind = scenario.floor_kind(settings);
@@ -178,9 +180,9 @@ impl Run {
         if self.stop.is_set() {
             return None;
         }
-        self.progress.label(format!("{label}: floor"));
+        self.progress.label(format!("{label}: baseline"));
         floors.measure(kind).unwrap_or_else(|error| {
-            eprintln!("millrace bench: the floor was not measured: {error}");
+            eprintln!("millrace bench: cannot measure the baseline: {error}");
             None
         })
     }
@@ -188,10 +190,10 @@ impl Run {
     fn delete(&self, scenario: Scenario, basin: Option<String>) -> Option<Measure> {
         let name = basin.filter(|_| self.stop.reason() != Some(StopReason::Unreachable))?;
         let deleted = self.admin(scenario, async |e| admin::delete_basin(e, &name).await);
-        deleted.err().map(|error| failed(scenario, &format!("deleting the basin {name}: {error}")))
+        deleted.err().map(|error| failed(scenario, &format!("cannot delete basin {name}: {error}")))
     }
 
-    /// Makes one request that is not measured.
+    /// Sends one setup or cleanup request, which is not measured.
     fn admin(
         &self,
         scenario: Scenario,
@@ -217,14 +219,14 @@ impl Run {
         let Some(path) = &self.settings.json else { return Ok(()) };
         let json = self.report.json(self.program, &self.settings, &self.machine, self.stop.reason());
         let text = serde_json::to_string_pretty(&json).map_err(|e| e.to_string())?;
-        fs::write(path, text + "\n").map_err(|e| format!("{}: {e}", path.display()))
+        fs::write(path, text + "\n").map_err(|e| format!("cannot write {}: {e}", path.display()))
     }
 }
 
-/// CPU that the server uses during one repetition.
+/// Measures the server's CPU use during one repetition.
 struct CpuMeter {
     begin: Instant,
-    /// The process and what it had used at the beginning, when it is known.
+    /// The server's process ID and its CPU time at the start, if known.
     server: Option<(u32, Duration)>,
 }
 
@@ -234,7 +236,7 @@ impl CpuMeter {
         Self { begin: Instant::now(), server }
     }
 
-    /// The average over the whole repetition, set-up included; of several measures all get the same.
+    /// Adds the average CPU use of the whole repetition, including setup, to every measurement.
     fn read_into(&self, measures: &mut [Measure]) {
         let Some((pid, before)) = self.server else { return };
         let Some(after) = process::cpu_time(pid) else { return };
@@ -245,7 +247,7 @@ impl CpuMeter {
     }
 }
 
-/// A scenario that could not be run at all.
+/// Returns the measurement for a scenario that could not run.
 fn failed(scenario: Scenario, why: &str) -> Measure {
     let mut measure = Measure::new(scenario.name(), 0.0, Unit::NONE);
     measure.failures = 1;
@@ -253,7 +255,7 @@ fn failed(scenario: Scenario, why: &str) -> Measure {
     measure
 }
 
-/// The first Ctrl-C ends the run in order; the second at once.
+/// Installs the Ctrl-C handler. The first signal stops the run gracefully, and the second exits immediately.
 fn stop_on_ctrl_c(stop: Stop) {
     thread::spawn(move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
@@ -262,7 +264,7 @@ fn stop_on_ctrl_c(stop: Stop) {
                 if stop.is_set() {
                     std::process::exit(i32::from(EXIT_INTERRUPTED));
                 }
-                eprintln!("\nstopping; once more to stop at once");
+                eprintln!("\nstopping; press Ctrl-C again to exit immediately");
                 stop.set(StopReason::Interrupted);
             }
         });
@@ -270,8 +272,8 @@ fn stop_on_ctrl_c(stop: Stop) {
 }
 
 const EXIT_USAGE: u8 = 2;
-/// As of `verify` and `drain`: no server runs there.
+/// The server is unreachable. `verify` and `drain` use the same status.
 const EXIT_UNREACHABLE: u8 = 3;
-/// What a shell calls a process that Ctrl-C ended.
+/// The shell's conventional status for a process ended by SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
 const ADMIN_MAX: Duration = Duration::from_secs(30);

@@ -1,5 +1,4 @@
-//! The run as decided: the arguments with every default filled in. A value of [`Settings`] is the proof that the
-//! arguments make sense together.
+//! The validated settings of a run: the command-line arguments with all defaults applied.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -11,20 +10,20 @@ use model::limits::RECORD_METERED_BYTES_MAX;
 use crate::args::{BenchArgs, Scenario};
 use crate::tls::Tls;
 
-/// Where the server listens.
+/// The address and credentials of a server.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    /// Host and port as the user wrote them: the `Host` header.
+    /// The host and port as given by the user, for the `Host` header.
     pub authority: String,
-    /// The first address of the host.
+    /// The first address that the host resolves to.
     pub address: SocketAddr,
     /// TLS, for `https://`.
     pub(crate) tls: Option<Tls>,
-    /// The access token that requests carry.
+    /// The access token to send with each request.
     token: Option<Token>,
 }
 
-/// A secret: not to be seen where settings are shown.
+/// An `authorization` header value that is redacted in `Debug` output.
 #[derive(Clone)]
 struct Token(HeaderValue);
 
@@ -38,7 +37,8 @@ impl Endpoint {
     /// Resolves `http://host[:port]`.
     ///
     /// # Errors
-    /// What is wrong with the URL, for people.
+    ///
+    /// Returns a message for the user if the URL is invalid or cannot be resolved.
     pub fn parse(url: &str) -> Result<Self, String> {
         let Some(rest) = url.strip_prefix("http://") else {
             return Err(format!("endpoint `{url}` must begin with http://"));
@@ -46,10 +46,11 @@ impl Endpoint {
         Self::resolve(url, rest, 80)
     }
 
-    /// Resolves `http://…`, or `https://…` for a server whose certificate one of the PEM file vouches for.
+    /// Resolves an `http://` or `https://` URL. For `https://`, `ca` is a PEM file of trusted certificates.
     ///
     /// # Errors
-    /// What is wrong with the URL or the file, for people.
+    ///
+    /// Returns a message for the user if the URL or the file is invalid.
     pub fn trusting(url: &str, ca: Option<&Path>) -> Result<Self, String> {
         let Some(rest) = url.strip_prefix("https://") else {
             if url.starts_with("http://") {
@@ -57,7 +58,7 @@ impl Endpoint {
             }
             return Err(format!("endpoint `{url}` must begin with http:// or https://"));
         };
-        let ca = ca.ok_or("an endpoint in https:// needs --ca: the certificate of the server, or of who signed it")?;
+        let ca = ca.ok_or("an https:// endpoint requires --ca with the server's certificate or its CA certificate")?;
         let mut endpoint = Self::resolve(url, rest, 443)?;
         let authority = &endpoint.authority;
         let host = authority.rsplit_once(':').map_or(authority.as_str(), |(host, _)| host);
@@ -69,40 +70,40 @@ impl Endpoint {
         let authority = rest.trim_end_matches('/');
         let with_port =
             if authority.contains(':') { authority.to_owned() } else { format!("{authority}:{default_port}") };
-        let mut addresses = with_port.to_socket_addrs().map_err(|e| format!("endpoint `{url}`: {e}"))?;
+        let mut addresses = with_port.to_socket_addrs().map_err(|e| format!("cannot resolve endpoint `{url}`: {e}"))?;
         match addresses.next() {
             Some(address) => Ok(Self { authority: authority.to_owned(), address, tls: None, token: None }),
-            None => Err(format!("endpoint `{url}` has no address")),
+            None => Err(format!("endpoint `{url}` resolves to no address")),
         }
     }
 
     fn with_token(mut self, token: Option<&str>) -> Result<Self, String> {
         if let Some(token) = token {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))
-                .map_err(|_| "the access token has characters that no header may have")?;
+                .map_err(|_| "the access token contains characters that are not valid in an HTTP header")?;
             value.set_sensitive(true);
             self.token = Some(Token(value));
         }
         Ok(self)
     }
 
-    /// `http` or `https`.
+    /// Returns `http` or `https`.
     pub(crate) const fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// The value of the `authorization` header, if requests carry one.
+    /// Returns the value of the `authorization` header, if there is a token.
     pub(crate) fn bearer(&self) -> Option<HeaderValue> {
         self.token.as_ref().map(|token| token.0.clone())
     }
 
-    /// The same as a line of an HTTP/1.1 request; empty without a token.
+    /// Returns the `authorization` header as an HTTP/1.1 line, or an empty string if there is no token.
     pub(crate) fn token_line(&self) -> String {
-        let line = |token: &Token| format!("authorization: {}\r\n", token.0.to_str().expect("it was made of text"));
+        let line = |token: &Token| format!("authorization: {}\r\n", token.0.to_str().expect("the token is text"));
         self.token.as_ref().map(line).unwrap_or_default()
     }
 
-    /// The endpoint of a server in this process.
+    /// Returns the endpoint of a server in this process.
     pub(crate) fn local(address: SocketAddr) -> Self {
         Self { authority: address.to_string(), address, tls: None, token: None }
     }
@@ -115,18 +116,18 @@ pub(crate) enum HttpVersion {
     Http2,
 }
 
-/// How appends are sent.
+/// The protocol of appends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     /// REST, or s2s for sessions, over HTTP/1.1.
     Http1,
-    /// The same over HTTP/2.
+    /// REST, or s2s for sessions, over HTTP/2.
     Http2,
     /// gRPC.
     Grpc,
 }
 
-/// Everything a run needs to know.
+/// The settings of a run.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) endpoint: Endpoint,
@@ -141,7 +142,7 @@ pub(crate) struct Settings {
     pub(crate) rate: Option<f64>,
     pub(crate) unary: Protocol,
     pub(crate) session: Protocol,
-    /// `None` when the floors are not wanted.
+    /// The directory for the disk baseline, or `None` if baselines are disabled.
     pub(crate) floor_dir: Option<PathBuf>,
     pub(crate) catch_up_bytes: u64,
     pub(crate) tails: usize,
@@ -191,13 +192,13 @@ impl Settings {
         })
     }
 
-    /// The record size the user chose, or the scenario's own.
+    /// Returns `--record-bytes` if it was given, and the scenario's `default` otherwise.
     pub(crate) fn record_bytes_or(&self, default: usize) -> usize {
         self.record_bytes.unwrap_or(default)
     }
 }
 
-/// Metered bytes of a record beside its body (s2-wire.md 4.1).
+/// Metered overhead of a record in bytes, in addition to its body.
 pub(crate) const RECORD_OVERHEAD_BYTES: u64 = 8;
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! The arithmetic of the report: latencies as a histogram, figures as a median with its spread.
+//! Statistics for the report: latency histograms, and the median and range of repeated results.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Latencies with three significant digits, from a nanosecond to [`LATENCY_MAX`]; longer ones count as that.
+/// An HDR histogram of latencies with three significant digits, from 1 ns to [`LATENCY_MAX`]. Longer latencies are
+/// clamped.
 #[derive(Debug, Clone)]
 pub(crate) struct Latencies(Histogram<u64>);
 
@@ -22,7 +23,7 @@ impl Latencies {
         self.0.add(&other.0).expect("all histograms have the same bounds");
     }
 
-    /// `None` when nothing was recorded.
+    /// Returns the quantiles, or `None` if nothing was recorded.
     pub(crate) fn summary(&self) -> Option<LatencySummary> {
         if self.0.is_empty() {
             return None;
@@ -38,7 +39,7 @@ impl Latencies {
     }
 }
 
-/// The quantiles we show, in microseconds.
+/// The reported latency quantiles, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct LatencySummary {
     pub(crate) count: u64,
@@ -48,7 +49,7 @@ pub(crate) struct LatencySummary {
     pub(crate) max_us: f64,
 }
 
-/// Median of several repetitions, with the extremes beside it.
+/// The median, minimum and maximum of several repetitions.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -57,7 +58,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` when there is no value.
+    /// Summarizes `values`. Returns `None` if there are none.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
@@ -69,13 +70,13 @@ impl Spread {
         Some(Self { median, min, max })
     }
 
-    /// How far the extremes are apart, as a share of the median: 0.1 means 10 %.
+    /// Returns the range as a fraction of the median: 0.1 means 10%.
     pub(crate) fn relative(&self) -> f64 {
         if self.median == 0.0 { 0.0 } else { (self.max - self.min) / self.median }
     }
 }
 
-/// `numerator / denominator`; `None` when that has no meaning.
+/// Returns `numerator / denominator`, or `None` if the result is not finite.
 pub(crate) fn ratio(numerator: f64, denominator: f64) -> Option<f64> {
     let ratio = numerator / denominator;
     ratio.is_finite().then_some(ratio)
@@ -89,7 +90,7 @@ fn micros(nanos: u64) -> f64 {
     nanos as f64 / 1e3
 }
 
-/// Longest latency told apart; a request is given up long before.
+/// The upper bound of the histogram. Requests are abandoned long before this.
 const LATENCY_MAX: Duration = Duration::from_secs(120);
 
 #[cfg(test)]

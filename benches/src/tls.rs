@@ -1,4 +1,4 @@
-//! Who is trusted over TLS: what the settings say of it, once for all connections.
+//! TLS client configuration, built once and shared by all connections.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// How to speak TLS to one server.
+/// The TLS configuration for one server.
 #[derive(Debug, Clone)]
 pub(crate) struct Tls {
     pub(crate) name: ServerName<'static>,
@@ -15,10 +15,11 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// For the server of this name, whose certificate one of the PEM file vouches for.
+    /// Creates a configuration for `host` that trusts the certificates in the PEM file `roots`.
     ///
     /// # Errors
-    /// What is wrong with the name or the file, for people.
+    ///
+    /// Returns a message for the user if the host name or the file is invalid.
     pub(crate) fn new(host: &str, roots: &std::path::Path) -> Result<Self, String> {
         let name = ServerName::try_from(host.to_owned()).map_err(|e| format!("endpoint host `{host}`: {e}"))?;
         let shown = roots.display();
@@ -28,7 +29,7 @@ impl Tls {
             store.add(certificate).map_err(|e| format!("{shown}: {e}"))?;
         }
         if store.is_empty() {
-            return Err(format!("{shown} has no certificate"));
+            return Err(format!("{shown} contains no PEM certificate"));
         }
         let config = |protocol: &str| {
             let mut config = ClientConfig::builder().with_root_certificates(store.clone()).with_no_client_auth();

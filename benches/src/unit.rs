@@ -1,19 +1,19 @@
-//! What a figure is in and which way it is better: neither is said without the other.
+//! Units of benchmark results. Each unit includes whether higher or lower values are better.
 
 use serde::{Serialize, Serializer};
 
-/// Which way a figure is better.
+/// The direction in which a result improves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Better {
     Higher,
     Lower,
-    /// It says what was done, not how well.
+    /// The value describes the workload, not the performance.
     Neither,
 }
 
 impl Better {
-    /// As the table shows it.
+    /// Returns the label for the report table.
     pub(crate) const fn word(self) -> &'static str {
         match self {
             Self::Higher => "higher",
@@ -22,19 +22,20 @@ impl Better {
         }
     }
 
-    /// Of a further number of a scenario, by its name.
+    /// Returns the direction of a scenario's extra value, by name.
     pub(crate) fn of_extra(name: &str) -> Self {
         match name {
             "created_per_second" | "write_mib_per_second" | "readers_that_kept_up" => Self::Higher,
             "ack_p50_us" | "ack_p99_us" | "caught_up_after_ms_max" | "lag_records_max" | "unsent" => Self::Lower,
             _ if name.starts_with("server_") || name.starts_with("generator_") => Self::Lower,
-            // What was asked for, how long it took and how much came of it: the value says how good that is.
+            // The remaining values describe the workload, its duration or its volume. The main result rates the
+            // performance.
             _ => Self::Neither,
         }
     }
 }
 
-/// What a figure is in. In JSON its name only; a row has `better` beside it.
+/// The unit of a result. It serializes as its name only, because a row has a separate `better` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Unit {
     pub(crate) name: &'static str,
@@ -49,9 +50,9 @@ impl Unit {
     pub(crate) const STREAMS_PER_SECOND: Self = Self { name: "streams/s", better: Better::Higher };
     pub(crate) const PERCENT_OF_A_CORE: Self = Self { name: "% of a core", better: Better::Lower };
     pub(crate) const BYTES_EACH: Self = Self { name: "B each", better: Better::Lower };
-    /// Readers that were held while nothing could be measured.
+    /// The number of open reads, reported when the server's CPU use cannot be measured.
     pub(crate) const READS_UNMEASURED: Self = Self { name: "reads (no --server-pid)", better: Better::Neither };
-    /// Of what could not be run at all.
+    /// The unit of a scenario that could not run.
     pub(crate) const NONE: Self = Self { name: "-", better: Better::Neither };
 }
 

@@ -1,4 +1,4 @@
-//! Criterion benches of the shard's core, over a device that is done at once: what an append costs beside IO.
+//! Criterion benchmarks of the shard's CPU cost per append. All I/O completes immediately.
 //!
 //! `cargo bench -p millrace-engine --bench core`
 
@@ -28,9 +28,9 @@ fn main() {
     criterion.final_summary();
 }
 
-/// (streams, records of a batch, bytes of a record)
+/// Workloads: number of streams, records per batch, and bytes per record.
 const SHAPES: [(usize, usize, usize); 4] = [(1, 1, 100), (10_000, 1, 100), (1, 1000, 1000), (64, 16, 65_000)];
-/// Appends that come together.
+/// Number of appends per burst.
 const BURST: usize = 64;
 
 /// A log without segments.
@@ -50,7 +50,7 @@ impl LogImage for Blank {
     }
 }
 
-/// A shard whose device is done as soon as it is asked.
+/// A shard whose I/O completes immediately.
 struct Desk {
     shard: Shard,
     effects: Effects,
@@ -81,7 +81,7 @@ impl Desk {
             default_class: model::config::MeteredClass::Native,
             accept_data_loss: false,
         };
-        let (shard, _) = Shard::recover(config, &Blank).expect("nothing is there to be damaged");
+        let (shard, _) = Shard::recover(config, &Blank).expect("an empty log recovers");
         let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
         let mut desk = Self { shard, effects: Effects::default(), now, acknowledged: 0 };
         desk.shard.start(now, &mut desk.effects);
@@ -93,7 +93,7 @@ impl Desk {
         self.shard.step(self.now, event, &mut self.effects);
     }
 
-    /// Does what the shard asks for, until it asks for nothing.
+    /// Executes effects until the shard emits no more.
     fn carry(&mut self) {
         while !self.effects.is_empty() {
             let asked: Vec<Effect> = self.effects.drain().collect();
@@ -112,7 +112,7 @@ impl Desk {
                     | Effect::PublishToken(_)
                     | Effect::PublishLeader { .. }
                     | Effect::SetTimer { .. } => {}
-                    // Tables are another thread's work, and nobody reads here.
+                    // Tables are built on another thread, and this benchmark does not read.
                     Effect::Table(TableJob::Build(_) | TableJob::Merge(_)) => {
                         self.step(Event::TableDone(TableDone::Built(None)));
                     }
@@ -125,7 +125,7 @@ impl Desk {
                     | Effect::Tier(_)
                     | Effect::SendPeer { .. }
                     | Effect::SendGroup { .. } => {
-                        unreachable!("only appends are asked for")
+                        unreachable!("the benchmark sends only appends")
                     }
                 }
             }

@@ -1,5 +1,6 @@
-//! What is decided around the shards of the storage classes Standard and Express (ADR 0031): how a request finds its way there, and when an answer
-//! may leave. Fronts and the driver carry it out, and so does the simulator.
+//! Request routing and reply ordering for the shards of the Standard and Express storage classes (ADR 0031).
+//!
+//! The logic is sans-I/O. Workers, the driver and the simulator execute its decisions.
 
 mod asked;
 mod search;

@@ -1,7 +1,7 @@
-//! What a shard is told and what it asks for: the one seam of the engine.
+//! The interface of a shard: its inputs and outputs.
 //!
-//! Drivers speak [`Event`] and carry out [`Effect`]; fronts speak [`Op`] and hear [`Reply`]. Nothing here waits, and every
-//! value is plain, so that a simulator can stand in for any driver.
+//! Drivers deliver [`Event`]s and execute [`Effect`]s. Workers send [`Op`]s and receive [`Reply`]s. All of these are
+//! plain data, so the simulator can replace any driver.
 
 mod reply;
 mod request;

@@ -1,8 +1,9 @@
-//! The bytes on disk: each layout is drawn beside the code that writes and reads it, and in docs/format.md. Codecs only: what the
-//! bytes mean to a log, a stream or a group is decided above. A codec of a type that lives above stands beside that type
-//! (`stream::op`, `stream::row`, `stream::lease`, `stream::token_codec`) and is made of what is here.
+//! The on-disk and peer formats. Each layout is drawn next to its codec, and in docs/reference/formats.md.
 //!
-//! Bytes that are not what was written are an error here, never a panic.
+//! This module contains only codecs, and higher layers interpret the data. The codec of a higher-level type, such as a
+//! control operation, stream row, lease or access token, is next to that type and uses the primitives defined here.
+//!
+//! Decoding corrupt bytes returns an error and never panics.
 
 pub mod batch;
 pub mod catalog;
@@ -18,7 +19,8 @@ pub mod peer;
 pub mod place;
 pub mod segment;
 
-/// The format that is written. All before it are read; docs/format.md has what makes them different.
+/// The format version that this build writes. It reads all earlier versions. See docs/reference/formats.md for the
+/// differences.
 pub const FORMAT: u32 = 2;
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
-//! One shard of Millrace: the log, the streams in it, reads; and the drivers that run it on a core.
+//! The Millrace storage engine: a shard with its log, streams and reads, and the drivers that run it.
 //!
-//! Floors inside: `format` < `log`, `stream`, `metadata`, `event` < `class`, `read`, `wire` < `shard` < `driver`. Nothing below `driver` waits,
-//! reads a clock or a file; nothing in `driver` decides.
+//! The modules are layered, from the bottom: formats; the log, streams, metadata and events; storage-class routing,
+//! reads and the peer codec; the shard; the drivers.
+//!
+//! Code below `driver` is deterministic, and never blocks, reads a clock or touches a file. Code in `driver` makes no
+//! decisions about streams or the log.
 
 pub mod class;
 pub mod driver;

@@ -1,4 +1,5 @@
-//! The shard's log: one sequence of extents in recycled segments, shared by all its groups (docs/format.md).
+//! The log of a shard: one sequence of extents in recycled segment files, shared by all of the shard's groups
+//! (docs/reference/formats.md).
 
 pub mod buffer;
 pub mod extent;

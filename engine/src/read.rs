@@ -1,4 +1,4 @@
-//! Reads: recent extents in memory, walking log bytes, cutting them to a reader's limits, and who waits.
+//! Building blocks of the read path: the tail cache, frame iteration, read limits and waiting readers.
 
 pub(crate) mod begin;
 pub mod cache;

@@ -1,12 +1,20 @@
-//! The shard: `step` takes what happened and says what to do.
+//! The shard: a deterministic, single-threaded state machine that hosts several Raft groups on one shared log.
 //!
-//! ```text
-//! append.rs   admit -> stage            control.rs  streams and basins        read.rs    locate -> cut -> reply
-//! stage.rs    stage -> seal -> Write    durable.rs  DiskDone -> commit -> apply -> reply, wake
-//! lease.rs    who may append            work.rs     what a step costs
-//! timer.rs    expiry, idle extents      checkpoint.rs, recover.rs, replay.rs  state.rs   what operations change
-//! group.rs    what one group has under way                                    class.rs   claims and tickets
-//! ```
+//! A shard performs no I/O and reads no clock. Its driver passes each event to [`Shard::step`] and executes the
+//! resulting effects in order, so the same code runs in production and in the simulator.
+//!
+//! The submodules are organized by subject:
+//!
+//! - `write`: the append path. Validates a batch, stages it in the open extent, seals the extent (group commit), and
+//!   applies and acknowledges its entries once they are committed.
+//! - `read`: reads from the tail cache and the log, and tailing reads that wait for new records.
+//! - `control`: operations on basins, streams, leases, access tokens and storage-class claims, and storage usage.
+//! - `state`: the applied and pending state of each group, and the code that applies operations to it.
+//! - `raft`: replication between nodes, including ReadIndex, follower catch-up, snapshots, leadership transfer and read
+//!   repair.
+//! - `index`: flushing index entries to tables, the liveness scan, retention and the log cleaner.
+//! - `tier`: uploads to object storage, reads from it, and its compaction and garbage collection.
+//! - `recovery`: checkpoints, log replay, restore from the tier and offline inspection.
 
 mod answer;
 mod append;
@@ -139,108 +147,114 @@ use crate::shard::timer::{Chore, Timer};
 use crate::shard::work::Work;
 pub use crate::shard::work::{LongestSteps, StepKind};
 
-/// What a shard is made of and may use. All sizes in bytes.
+/// The configuration and resource limits of a shard. All sizes are in bytes.
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
-    /// Which shard this is.
+    /// The ID of this shard.
     pub shard: ShardId,
-    /// Which groups there are, and which of them are on this shard.
+    /// The routing tables, which list the groups and assign them to shards.
     pub routes: Routes,
     /// Identifies the data directory; every segment and checkpoint carries it.
     pub directory_id: u128,
-    /// Size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is made.
+    /// The size of a segment file, at least [`SEGMENT_BYTES_MIN`]. Fixed when the data directory is created.
     pub segment_bytes: u64,
-    /// Segments that may exist at once; when all hold live data, appends get "log full".
+    /// The maximum number of segments. When all of them hold live data, appends fail with "log full".
     pub segments_max: u64,
-    /// Size of an extent; at least [`EXTENT_BYTES_MIN`], so that one batch of any shape fits.
+    /// The maximum size of an extent. At least [`EXTENT_BYTES_MIN`], so that any valid batch fits.
     pub extent_bytes_max: usize,
-    /// The replicas of every group, and which of them are here.
+    /// The replicas of every group, and the identity of the local replica.
     pub voters: Voters,
-    /// Extents that may be on their way to the device.
+    /// The maximum number of extent writes in flight.
     pub in_flight_max: usize,
-    /// Recent extents kept in memory for readers.
+    /// The capacity of the tail cache, which keeps recent extents in memory for readers.
     pub cache_bytes_max: usize,
-    /// Memory for index entries; when it is used up and tables do not take them, appends are told to come again. Blocks of
-    /// tables have a quarter as much beside it.
+    /// The memory limit for index entries. If it is reached and the entries cannot be flushed to tables, appends fail
+    /// with a retryable error. The table block cache may use an additional quarter of this amount.
     pub index_bytes_max: usize,
-    /// Readers that may wait at once; one more is told that the server is busy.
+    /// The maximum number of waiting readers. Further readers receive a "busy" error.
     pub readers_max: usize,
-    /// Basins that may exist; one more is refused. A log that has more is served, and gets no more. Of the shard with the metadata group only.
+    /// The maximum number of basins. A log that already has more is still served, but no basin can be created. Applies
+    /// only to the shard that hosts the metadata group.
     pub basins_max: usize,
-    /// Streams that the shard may have; one more is refused. A log that has more is served, and gets no more.
+    /// The maximum number of streams on this shard. A log that already has more is still served, but no stream can be
+    /// created.
     pub streams_max: usize,
-    /// Log written between two checkpoints.
+    /// The amount of log written between two checkpoints.
     pub checkpoint_log_bytes: u64,
-    /// There is a tier: what has left memory is stored there, and then the log need not keep it.
+    /// True if a tier is configured. Indexed segments are then uploaded, after which the log may evict them.
     pub has_tier: bool,
-    /// Microseconds after which records are on their way there, however few they are.
+    /// The age in microseconds at which records are uploaded to the tier, however few there are.
     pub tier_flush_us: u64,
-    /// Beside Standard there is the class Express, in buckets of its own.
+    /// True if the Express storage class is available in addition to Standard. Express has its own buckets.
     pub has_express: bool,
-    /// The storage class of streams for which none was set.
+    /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
-    /// Cut the log before a damaged extent instead of refusing to start. Loses what was acknowledged.
+    /// Truncates the log before a corrupt extent instead of failing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
 }
 
-/// What recovery found.
+/// The result of recovering a shard, including the work that the driver must do before starting it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// Log bytes that were replayed behind the checkpoint.
+    /// The number of log bytes replayed after the checkpoint.
     pub replayed_bytes: u64,
-    /// Extents in them.
+    /// The number of extents replayed.
     pub extents_count: u64,
-    /// Extents at the end that were never durable and were cut off.
+    /// The number of torn extents at the end of the log. They were never durable and have been discarded.
     pub torn_count: u64,
-    /// Streams that exist.
+    /// The number of streams after recovery.
     pub streams_count: u64,
-    /// Where the log goes on.
+    /// The LSN at which writing resumes.
     pub end: Lsn,
-    /// Damage that was cut off because the settings said so.
+    /// A description of the corruption that was discarded, if the settings allowed data loss.
     pub lost: Option<String>,
-    /// Segments of which extents were replayed, in order. What was read back may be no further than a cache: whoever runs
-    /// the shard syncs them before its start, since everything in them is served as durable from then on.
+    /// The segments from which extents were replayed, in order. Their data may have reached only a cache, so the driver
+    /// must sync them before it starts the shard, which treats all of it as durable.
     pub replayed: Vec<SegmentNo>,
-    /// Segments that the writer comes to before it asks for another. Whoever runs the shard has them open before its start:
-    /// a shortage of descriptors is no reason not to write what was accepted.
+    /// The segments that the writer will use before it requests another. The driver must open them before it starts the
+    /// shard, so that running out of file descriptors cannot prevent writing accepted requests.
     pub to_write: Vec<SegmentNo>,
-    /// The copy of the checkpoint that was used, when the other is not the same. Whoever runs the shard makes the other anew
-    /// before its start, or takes it away: it may want parts of the log that are used again from then on.
+    /// The checkpoint copy that was used, if the two copies differ. The driver must rewrite or remove the other copy
+    /// before it starts the shard, because that copy may refer to parts of the log that are about to be reused.
     pub mend: Option<CheckpointCopy>,
-    /// What was wrong with the other copy, where it should have been used, in a line.
+    /// A one-line description of the defect in the other checkpoint copy, if that copy should have been used.
     pub damaged_copy: Option<String>,
-    /// Another list of tables, to be put in force before anything is written: some told of what was cut off.
+    /// A replacement table list, if some tables referred to the discarded part of the log. The driver must install it
+    /// before anything is written.
     pub relist: Option<Vec<u8>>,
-    /// Tables that are in force. Files of others are left over from work that did not come to its end.
+    /// The active tables. Any other table files are left over from interrupted work.
     pub tables: Vec<TableId>,
 }
 
 impl ShardConfig {
-    /// Refuses to start on damage before which the log can be cut.
+    /// Returns the error for corruption that can be skipped by truncating the log before it.
     pub(crate) fn refuse_to_cut(&self, what: impl Display) -> RecoveryError {
         self.refusal(
             true,
             what,
-            "Restore this data directory from a copy, or start once with --accept-data-loss to cut the log before the damage: \
-             everything from there on is lost, also of other streams; `millrace inspect DIR` shows what is there",
+            "Restore this data directory from a backup, or start once with --accept-data-loss to truncate the \
+             log before the corruption. Truncation loses all later data, including that of other streams. Run \
+             `millrace inspect DIR` to see what the directory contains",
         )
     }
 
-    /// Refuses to start where no cut helps.
+    /// Returns the error for corruption that truncating the log cannot fix.
     pub(crate) fn refuse(&self, what: impl Display) -> RecoveryError {
-        self.refusal(false, what, "Restore this data directory from a copy; `millrace inspect DIR` shows what is there")
+        self.refusal(false, what, "Restore this data directory from a backup. Run `millrace inspect DIR` to see what the directory contains")
     }
 
-    /// Refuses to start where records are in the tier only.
+    /// Returns the error for a shard that has records only in the tier, when no tier is configured.
     pub(crate) fn refuse_without_tier(&self) -> RecoveryError {
         let text = format!(
-            "shard {}: some of its records are in the tier only. Start with the same --tier as before",
+            "shard {}: some records exist only in the tier, but no tier is configured. Start with the same \
+             --tier as before",
             self.shard.0
         );
         RecoveryError { text, is_passable: false, lacks_tier: true }
     }
 
-    /// `way_out` is for a node that is alone. In a cluster a copy, or a log that was cut, would have forgotten what the node has promised.
+    /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
+    /// lack votes and acknowledgements that the node has already sent.
     fn refusal(&self, is_passable: bool, what: impl Display, way_out: &str) -> RecoveryError {
         let way_out = if self.voters.is_sole() { way_out } else { WAY_OUT_OF_CLUSTER };
         let text = format!("shard {}: {what}. Nothing was changed. {way_out}", self.shard.0);
@@ -248,14 +262,15 @@ impl ShardConfig {
     }
 }
 
-/// Why a shard cannot start on what it found. Names the file, the extent, the streams and the way out.
+/// The reason why a shard cannot start from its data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryError {
-    /// All of that.
+    /// The message for the operator. It names the file, the extent, the affected streams and the remedy.
     pub text: String,
-    /// Whether a start can go on without what is damaged: with [`ShardConfig::accept_data_loss`], or in a cluster with [`Voters::has_lost`].
+    /// True if the shard can start without the corrupt data, either with [`ShardConfig::accept_data_loss`] or, in a
+    /// cluster, with [`Voters::has_lost`].
     pub is_passable: bool,
-    /// Nothing is damaged: the records are in a tier that the settings do not name.
+    /// True if nothing is corrupt, but some records are in a tier that is not configured.
     pub lacks_tier: bool,
 }
 
@@ -267,12 +282,12 @@ impl Display for RecoveryError {
 
 impl std::error::Error for RecoveryError {}
 
-/// Counters and gauges of one shard, for `/metrics`. A plain copy; the driver publishes it now and then.
+/// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardStats {
-    /// Streams that exist.
+    /// The number of streams.
     pub streams_count: u64,
-    /// Readers that wait for records.
+    /// The number of readers waiting for records.
     pub readers_count: u64,
     /// Batches acknowledged.
     pub appends_total: u64,
@@ -280,113 +295,114 @@ pub struct ShardStats {
     pub records_total: u64,
     /// Metered bytes acknowledged.
     pub append_metered_bytes_total: u64,
-    /// Metered bytes handed to readers.
+    /// Metered bytes returned to readers.
     pub read_metered_bytes_total: u64,
     /// Extents made durable.
     pub extents_total: u64,
-    /// Bytes of them.
+    /// Bytes of the extents made durable.
     pub extent_bytes_total: u64,
-    /// Reads that went to the device.
+    /// Log reads issued to the disk.
     pub log_reads_total: u64,
-    /// Reads of tables that went to the device.
+    /// Table reads issued to the disk.
     pub table_reads_total: u64,
-    /// 1 while appends are refused since the index has all its memory and tables cannot be written.
+    /// 1 while appends are rejected because the index is at its memory limit and tables cannot be written, otherwise 0.
     pub index_full: u64,
-    /// Bytes of memory that tables take, without their blocks.
+    /// Bytes of memory used by tables, excluding their cached blocks.
     pub tables_bytes: u64,
-    /// Bytes of tables' blocks in memory.
+    /// Bytes of table blocks cached in memory.
     pub table_cache_bytes: u64,
-    /// Tables.
+    /// The number of tables.
     pub tables_count: u64,
-    /// Those that are damaged: the segments that they speak for do not come free.
+    /// The number of corrupt tables. The segments that they cover cannot be freed.
     pub tables_damaged_count: u64,
-    /// Tables that were made of others.
+    /// Table merges completed.
     pub table_merges_total: u64,
-    /// Bytes of frames that were written again so that their segments come free.
+    /// Bytes of frames that the log cleaner relocated to free their segments.
     pub moved_bytes_total: u64,
-    /// Rows whose frames could not be.
+    /// Index rows whose frames the log cleaner failed to relocate.
     pub unmovable_rows_total: u64,
-    /// Frames that reads looked at, of whatever stream, and searches for them.
+    /// Frames of any stream that reads scanned, plus the searches for those frames.
     pub read_looks_total: u64,
     /// Bytes of recent extents in memory.
     pub cache_bytes: u64,
-    /// Bytes of the index.
+    /// Bytes of memory used by the index.
     pub index_bytes: u64,
-    /// Bytes that entries may have as long as tables cannot be written.
+    /// The limit in bytes for index entries while tables cannot be written.
     pub index_bytes_max: u64,
     /// Bytes admitted and not yet durable.
     pub pending_bytes: u64,
-    /// Requests that wait for room in the open extent.
+    /// The number of requests waiting for space in the open extent.
     pub deferred_count: u64,
-    /// Segments that exist.
+    /// The number of segments.
     pub segments_count: u64,
-    /// Segments that hold nothing anybody needs.
+    /// The number of segments that hold no live data.
     pub segments_free_count: u64,
-    /// Segments that may exist.
+    /// The maximum number of segments.
     pub segments_max: u64,
-    /// Bytes that the log may have, without what is kept so that the cleaner can work.
+    /// The capacity of the log in bytes, excluding the space reserved for the log cleaner.
     pub log_bytes_max: u64,
-    /// Bytes of it that cannot be written now: they are needed, or the file system has no room for them.
+    /// Bytes of log capacity that are not writable, because they are in use or the file system is full.
     pub log_bytes_used: u64,
-    /// 1 while appends of data are refused for want of log, or of memory to index it.
+    /// 1 while data appends are rejected for lack of log space or index memory, otherwise 0.
     pub log_full: u64,
-    /// Requests turned away because something was full.
+    /// Requests rejected because a resource was exhausted.
     pub rejected_full_total: u64,
-    /// Trims that took records from attached readers before their grace was over, for want of room.
+    /// Trims whose grace period for active readers ended early because space was low.
     pub trims_hastened_total: u64,
-    /// Messages of other replicas that no replica would send.
+    /// Peer messages rejected as invalid.
     pub peers_refused_total: u64,
-    /// Groups that were copied from another replica, since no log had what was missing here.
+    /// Snapshots installed because no replica's log still had the entries that this replica lacked.
     pub groups_copied_total: u64,
-    /// Reads that met records which the disk does not give back.
+    /// Reads that encountered corrupt or unreadable records.
     pub damaged_reads_total: u64,
-    /// Those of them that got them from another node.
+    /// Reads of corrupt records that another replica served.
     pub borrowed_reads_total: u64,
-    /// Pieces of streams that were damaged and are written again, as another node has them.
+    /// Corrupt index rows whose records were rewritten from another replica.
     pub mended_rows_total: u64,
-    /// Chunks that this node has stored in the tier.
+    /// Chunks that this node uploaded to the tier.
     pub tier_chunks_total: u64,
-    /// Bytes of them.
+    /// Bytes of the chunks that this node uploaded to the tier.
     pub tier_bytes_total: u64,
-    /// Chunks that were merged.
+    /// Chunks merged by tier compaction.
     pub tier_merged_total: u64,
-    /// Objects stored so that appends to streams of the classes Standard and Express could be answered.
+    /// Write-through objects uploaded before acknowledging appends to Standard and Express streams.
     pub tier_through_total: u64,
-    /// Objects that this node has deleted there.
+    /// Objects that this node deleted from the tier.
     pub tier_deleted_total: u64,
-    /// Parts of streams that the tier lacks, since they were damaged on all replicas.
+    /// Index rows missing from the tier because their records were corrupt on all replicas.
     pub tier_lost_rows_total: u64,
-    /// Appends that were answered later, since the tier does not keep up.
+    /// Appends whose acknowledgement was delayed because tier uploads were falling behind.
     pub tier_slowed_total: u64,
-    /// Reads that wanted records from there.
+    /// Reads that needed records from the tier.
     pub tier_reads_total: u64,
-    /// Bytes of segments that are written, and not in the tier as a whole.
+    /// Bytes of written segments that are not yet completely in the tier.
     pub tier_waiting_bytes: u64,
-    /// Bytes of segments that the log has let go of, and of which something may be needed still.
+    /// Bytes of segments that were evicted from the log and may still contain live records.
     pub tier_only_bytes: u64,
-    /// Age of the oldest records that the tier may lack: so much is lost with all disks. The driver works it out when it is asked.
+    /// The age in seconds of the oldest record that may be missing from the tier. This much data is lost if all disks
+    /// are lost. The driver computes it on demand.
     pub tier_lag_seconds: u64,
-    /// Since when it lacks them, on the clock of [`Now::mono_us`].
+    /// The time since which records may be missing from the tier, on the clock of [`Now::mono_us`].
     pub tier_lacks_since_us: Option<u64>,
-    /// Whether there is a tier.
+    /// True if a tier is configured.
     pub has_tier: bool,
     /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.
     pub is_class_unavailable: bool,
-    /// How its groups are led, and how far their other replicas are.
+    /// The leadership of this shard's groups and the progress of their other replicas.
     pub groups: GroupsShown,
     /// The health conditions that decide leadership. Always empty on a node without peers.
     pub health: Conditions,
-    /// Times that a group was led by another node than before, or by none.
+    /// Leader changes, including changes to no leader.
     pub leaders_changed_total: u64,
-    /// Checkpoints made.
+    /// Checkpoints written.
     pub checkpoints_total: u64,
-    /// Steps taken.
+    /// Steps executed.
     pub steps_total: u64,
-    /// The longest of them, by kind.
+    /// The longest step of each kind.
     pub longest_steps: LongestSteps,
 }
 
-/// One shard.
+/// A single-threaded engine with one log. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Shard {
     config: ShardConfig,
@@ -395,22 +411,23 @@ pub struct Shard {
     writer: LogWriter,
     space: Space,
     stage: Stage,
-    /// Extents on their way.
+    /// Sealed extents that are being written.
     sealed: VecDeque<SealedExtent>,
-    /// Requests that wait for room in the open extent, in order. Bounded by what fronts may have outstanding.
+    /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
+    /// requests.
     deferred: VecDeque<Request>,
-    /// Sessions of which an input failed; each is removed by its front.
+    /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
     cache: TailCache,
     waiters: Waiters,
-    /// Readers whose records are there and who were not served yet. They count as waiting no more.
+    /// Readers whose records have arrived but that have not been served yet. They no longer count as waiting.
     woken: VecDeque<Waiter>,
     trimmed: Trimmed,
     reads: BTreeMap<LogReadId, Waiting>,
     last_read: u64,
     /// The end of the last extent that is durable and applied.
     applied_end: Lsn,
-    /// Memory of the entries of all streams' indices.
+    /// Bytes of memory used by the index entries of all streams.
     index_bytes: usize,
     tables: Tables,
     tier: Tier,
@@ -423,16 +440,16 @@ pub struct Shard {
     is_draining: bool,
     stats: ShardStats,
     work: Work,
-    /// Room for the timestamps of one batch.
+    /// Scratch space for the timestamps of one batch.
     timestamps: Box<[u64; BATCH_RECORDS_MAX]>,
 }
 
 impl Shard {
-    /// Takes one event and says what to do about it.
+    /// Processes one event and appends the resulting effects to `effects`.
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
         self.work.begin(StepKind::of(&event));
         self.peers.step_us = now.mono_us;
-        // The end of its burst follows, and looks after the rest once for all of them.
+        // These events are followed by `BurstEnd`, which polls background work once for the whole burst.
         let is_one_of_many = matches!(event, Event::Request(_) | Event::Peer { .. });
         match event {
             Event::Request(request) => self.request(now, request, effects),
@@ -473,10 +490,10 @@ impl Shard {
         self.work.end();
     }
 
-    /// What has to go on whatever happens: checkpoints, segments, tables, peers, time.
+    /// Advances background work: checkpoints, segment preparation, tables, the tier, peer messages and the timer.
     fn look_after(&mut self, now: Now, effects: &mut Effects) {
         if self.trimmed.holds_log() && self.needs_trimmed() {
-            // It takes a checkpoint to make room of it: before appends are refused.
+            // Reclaiming this space takes a checkpoint, so start before appends have to be rejected.
             self.hasten_trims();
         }
         self.poll_log_retention();
@@ -491,14 +508,15 @@ impl Shard {
         self.arm_timer(now, effects);
     }
 
-    /// What the last step was about, and the units of work it took.
+    /// Returns the kind of the last step and the units of work that it took.
     #[must_use]
     pub const fn last_step(&self) -> (StepKind, u64) {
         self.work.last()
     }
 
-    /// Asks for what the shard needs to begin: elections, a first segment, basins to show. Called once, before any event, and
-    /// when what was replayed is synced ([`Recovered::replayed`]).
+    /// Emits the initial effects: starts elections, prepares the first segment, and publishes basins and access tokens.
+    ///
+    /// Must be called once, before any event and after the segments in [`RecoverySummary::replayed`] have been synced.
     pub fn start(&mut self, now: Now, effects: &mut Effects) {
         for group in &mut self.state.groups {
             for basin in group.agreed.metadata.iter() {
@@ -521,7 +539,7 @@ impl Shard {
 
     fn request(&mut self, now: Now, request: Request, effects: &mut Effects) {
         let room_bytes = log_bytes_max(&request.op);
-        // The end of a session stays behind its appends.
+        // The end of a session must not overtake the session's appends.
         let ends = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = room_bytes > 0 || ends;
         let must_wait = !self.deferred.is_empty() || self.peers.handover.is_under_way();
@@ -591,7 +609,7 @@ impl Shard {
         }
     }
 
-    /// Serves what waited for room, as far as there is room now.
+    /// Retries work that was waiting for space in the open extent, as far as space allows.
     fn go_on(&mut self, now: Now, effects: &mut Effects) {
         self.write_followed(now, effects);
         self.write_copied(now, effects);
@@ -608,7 +626,7 @@ impl Shard {
         self.flush(now, effects);
     }
 
-    /// Answers once what `ticket` names is applied.
+    /// Sends `reply` once the given apply point has been reached.
     fn reply_after(&mut self, Ticket { group, index }: Ticket, to: ReplyTo, reply: Reply, effects: &mut Effects) {
         match index {
             0 => effects.reply(to, reply),
@@ -621,7 +639,7 @@ impl Shard {
     }
 
     fn prepare_segment(&mut self, now: Now, effects: &mut Effects) {
-        // Votes cannot be refused, and a replica that writes none holds up the others.
+        // Votes must always be persisted: a replica that cannot write them blocks the other replicas.
         let is_stuck = self.is_stuck() || (self.space.is_awaited() && !self.config.voters.is_sole());
         self.space.stuck(is_stuck);
         let Some(prepare) = self.space.prepare(now.mono_us) else { return };
@@ -633,38 +651,38 @@ impl Shard {
         });
     }
 
-    /// Whether everything that was accepted is durable and answered, and, of a shard that drains, its last checkpoint made or
-    /// given up.
+    /// Returns true if every accepted request is durable and has its reply. A draining shard must also have written or
+    /// abandoned its final checkpoint, and have no leadership left to transfer.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.is_quiet() && !self.checkpoint.is_owed() && !(self.is_draining && self.has_heirs())
     }
 
-    /// Whether everything that was accepted is durable and answered.
+    /// Returns true if every accepted request is durable and has its reply.
     fn is_quiet(&self) -> bool {
         self.writer.is_idle()
             && self.woken.is_empty()
             && self.deferred.is_empty()
             && self.tier.answers.is_quiet()
             && self.tier.pace.is_quiet()
-            // What another leader has sent is its to commit.
+            // Entries received from another leader are that leader's responsibility.
             && self.state.groups.iter().all(|g| g.log.is_empty() || g.lead.is_none())
     }
 
-    /// Proves what must hold of it between two steps. For tests and the simulator: it looks at everything.
+    /// Checks the invariants that hold between steps. This scans all state, so it is meant for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    /// Panics if an invariant is violated.
     pub fn check(&self) {
         self.state.groups.iter().for_each(Group::check);
         self.cleaner.check(|segment| self.space.has(segment));
     }
 
-    /// Counters and gauges.
+    /// Returns the current counters and gauges.
     #[must_use]
     pub fn stats(&self) -> ShardStats {
         let usage = self.space.usage(self.writer.end());
-        // What is kept for the cleaner holds no data.
+        // The cleaner's reserve is not available for data.
         let moving_bytes = append::moving_bytes(self.geometry.segment_bytes);
         let log_bytes_max = (usage.segments_max * self.geometry.segment_bytes).saturating_sub(moving_bytes);
         ShardStats {
@@ -700,7 +718,7 @@ impl Shard {
     }
 }
 
-/// What all segments of a log have in common.
+/// Returns the header fields that all segments of this log share.
 fn segment_header(config: &ShardConfig) -> SegmentHeader {
     SegmentHeader {
         directory_id: config.directory_id,
@@ -711,7 +729,7 @@ fn segment_header(config: &ShardConfig) -> SegmentHeader {
     }
 }
 
-/// Bytes that a request may put into the open extent; 0 when it needs no log.
+/// Returns the maximum number of bytes that `op` adds to the open extent, or 0 if it does not write to the log.
 const fn log_bytes_max(op: &Op) -> usize {
     match op {
         Op::Append(append) => {
@@ -740,7 +758,7 @@ const fn log_bytes_max(op: &Op) -> usize {
         | Op::ReconfigureBasin { .. }
         | Op::DeleteBasin { .. }
         | Op::RevokeToken { .. } => CONTROL_BYTES_MAX,
-        // An expired token may have to give its place.
+        // An expired token may have to be removed first.
         Op::IssueToken { .. } => 2 * CONTROL_BYTES_MAX,
         Op::EndSession(_)
         | Op::Follow(_)
@@ -757,16 +775,16 @@ const fn log_bytes_max(op: &Op) -> usize {
     }
 }
 
-/// Bytes of a control frame: two frame headers, a name, a configuration with a storage class of at most 64 bytes;
-/// or an access token with the longest names in its scope.
+/// The maximum size of a control frame. It fits two frame headers, a name and a configuration with a storage class of
+/// up to 64 bytes, or an access token with the longest names in its scope.
 pub(crate) const CONTROL_BYTES_MAX: usize = 1024;
-/// Smallest segment: several extents and the reserve fit.
+/// The minimum segment size, which fits several extents and the reserve.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
-/// Smallest extent: a batch of 1 MiB metered takes at most about twice that when stored, for tiny headers.
+/// The minimum extent size. A batch of 1 MiB metered takes up to about twice that when stored, if its headers are tiny.
 pub const EXTENT_BYTES_MIN: usize = 5 << 19;
-/// Most groups of a shard: the entries of all of them fit the smallest extent beside the largest batch.
+/// The maximum number of groups per shard. One entry per group plus the largest batch fits in the smallest extent.
 pub const GROUPS_MAX: u16 = 512;
 const _: () = assert!(seal_bytes_max(GROUPS_MAX as usize + 1) + (9 << 18) <= EXTENT_BYTES_MIN);
-/// What to do with a node that cannot start, while others have what it had.
-const WAY_OUT_OF_CLUSTER: &str = "The other nodes of the cluster have all that was acknowledged: start a new node with an empty directory in \
-     the place of this one, and run `millrace cluster replace`. Neither a copy nor a part of this directory may be used";
+/// The advice for a node that cannot start while other nodes still have its data.
+const WAY_OUT_OF_CLUSTER: &str = "The other nodes of the cluster have all acknowledged data. Start a new node with an empty data directory and \
+ run `millrace cluster replace`. Do not reuse a backup or any part of this directory";

@@ -1,7 +1,7 @@
-//! Streams: what they are, how an append is admitted, how operations change them, where their records are.
+//! Streams: their state, append admission, control operations and record index.
 //!
-//! A stream has two faces: the *agreed* one, which readers see and entries that are applied change (`state`), and what is on
-//! its way, by which appends are admitted before earlier ones are durable (`ahead`).
+//! A stream has two views. Readers see the *applied* state, which changes only when an entry is applied. The leader
+//! admits appends against the *pending* state, which includes entries that are not yet durable.
 
 pub mod admit;
 pub(crate) mod ahead;

@@ -1,9 +1,11 @@
-//! What nodes say to each other, in bytes: mail for replicas, and requests that one node takes and another has to answer.
+//! The peer protocol codec: messages between replicas, and client requests that one node forwards to another.
 //!
 //! ```text
-//! head_bytes u32   head: a tag, then fields in order, as `format::codec` writes them   payload: records, not copied
+//! head_bytes u32 | head: a tag, then the fields in order (see `Writer`) | payload: records, which are not copied
 //! ```
-//! A tag is never used again for something else. The handshake of a link (docs/cluster.md) says which tags both nodes know.
+//!
+//! A tag is never reused for another meaning. The handshake of a peer connection determines which tags both nodes
+//! support (docs/concepts/replication.md).
 
 mod terse;
 
@@ -33,30 +35,31 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::stream::op::{get_basin, get_cipher, get_stream_config, put_basin, put_cipher, put_stream_config};
 use crate::stream::token_codec::{get_token, put_token};
 
-/// One message on a link between two nodes.
+/// One message on a peer connection.
 #[derive(Debug, Clone)]
 pub enum Line {
-    /// For a group; it may be lost.
+    /// Messages for groups, which may be lost.
     Mail(Mail),
-    /// A request of a client of the sender. The receiver answers it under the same number, and sends it nowhere else.
+    /// A forwarded client request with its ID. The receiver responds with the same ID, and never forwards the request
+    /// again.
     Ask(u64, Op),
-    /// The answer.
+    /// The response to the request with this ID.
     Answer(u64, Reply),
-    /// Nobody waits for the answer any more.
+    /// The sender no longer waits for the response to this request.
     Forget(u64),
 }
 
-/// A message, ready to be written: first `head`, then the rest.
+/// An encoded [`PeerFrame`], to be written as `head` followed by `payload`.
 #[derive(Debug, Default)]
 pub struct Parcel {
-    /// Its own bytes.
+    /// The length prefix and the encoded fields.
     pub head: Vec<u8>,
-    /// Records that lie elsewhere.
+    /// Record data, shared with its source instead of copied.
     pub payload: Vec<Bytes>,
 }
 
 impl Parcel {
-    /// Bytes of all of it.
+    /// Returns the total size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.head.len() + self.payload.iter().map(Bytes::len).sum::<usize>()
@@ -64,22 +67,23 @@ impl Parcel {
 }
 
 impl Line {
-    /// Its bytes.
+    /// Encodes the frame.
     #[must_use]
     pub fn pack(&self) -> Parcel {
         let mut out = Out::default();
         out.head.u32(0);
         self.put(&mut out);
         let mut head = out.head.finish();
-        let fields = u32::try_from(head.len() - 4).expect("a head is names and numbers");
+        let fields = u32::try_from(head.len() - 4).expect("a head holds only names and numbers");
         head[..4].copy_from_slice(&fields.to_le_bytes());
         Parcel { head, payload: out.payload }
     }
 
-    /// Reads it back. Records stay where they are.
+    /// Decodes a frame. Records remain slices of `bytes`.
     ///
     /// # Errors
-    /// When the bytes are no message of this version.
+    ///
+    /// If the bytes are not a valid frame of this version.
     pub fn unpack(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut all = Reader::new(bytes);
         let fields = all.u32()? as usize;
@@ -100,17 +104,17 @@ struct Out {
 struct In<'a> {
     head: Reader<'a>,
     payload: Bytes,
-    /// What a slice of the payload keeps in memory.
+    /// Bytes of memory that any slice of the payload pins.
     pinned_bytes: usize,
 }
 
-/// A value with bytes of its own.
+/// A type with a wire encoding.
 trait Wire: Sized {
     fn put(&self, out: &mut Out);
     fn get(from: &mut In<'_>) -> Result<Self, Malformed>;
 }
 
-/// A value that has these fields, in this order.
+/// Implements [`Wire`] for a struct by encoding the listed fields in order.
 macro_rules! fields {
     ($type:ident { $($field:ident),+ }) => {
         impl Wire for $type {
@@ -127,7 +131,7 @@ macro_rules! fields {
     };
 }
 
-/// A value that is one of these, each with its tag.
+/// Implements [`Wire`] for an enum as a tag byte followed by the variant's fields.
 macro_rules! choices {
     ($type:ty { $($tag:literal $variant:ident $(($($item:ident),+))? $({$($field:ident),+})?;)+ }) => {
         impl Wire for $type {
@@ -155,7 +159,7 @@ macro_rules! choices {
     };
 }
 
-/// A number in a type of its own.
+/// Implements [`Wire`] for integer newtypes.
 macro_rules! numbers {
     ($($type:ident($number:ident)),+) => {$(
         impl Wire for $type {
@@ -170,7 +174,7 @@ macro_rules! numbers {
     )+};
 }
 
-/// Text that has rules.
+/// Implements [`Wire`] for validated string types.
 macro_rules! names {
     ($($type:ident),+) => {$(
         impl Wire for $type {
@@ -185,7 +189,7 @@ macro_rules! names {
     )+};
 }
 
-choices!(Line { 1 Mail(mail); 2 Ask(id, op); 3 Answer(id, reply); 4 Forget(id); });
+choices!(Line { 1 Mail(envelope); 2 Ask(id, op); 3 Answer(id, reply); 4 Forget(id); });
 choices!(GroupMessage { 1 DropBasin(basin); 2 BasinDropped(basin, group); });
 
 choices!(Op {
@@ -218,7 +222,7 @@ choices!(Op {
     27 Probe { group, needs_all };
 });
 choices!(ClassAsk { 1 Ticket; 2 Streams { basin_id, names }; 3 Storage(of); });
-choices!(LeadOrder { 1 Rest(is_resting); 2 Move(group, to); });
+choices!(LeadOrder { 1 Rest(is_drained); 2 Move(group, to); });
 fields!(Append { target, batch, match_seq_num, fencing_token, create, session, origin });
 fields!(Origin { node, number, group, term });
 fields!(StreamSpec { config, cipher });
@@ -333,7 +337,7 @@ impl Wire for Target {
     }
 }
 
-/// Claims are in listings only, and each node lists by itself.
+/// `claimed_by` is not encoded. It is used only in listings, which each node serves locally.
 impl Wire for StreamInfo {
     fn put(&self, out: &mut Out) {
         let Self { name, created_at_ms, deleted_at_ms, cipher, claimed_by: _ } = self;
@@ -392,12 +396,12 @@ impl<T: Wire> Wire for Box<T> {
 
 impl<T: Wire> Wire for Vec<T> {
     fn put(&self, out: &mut Out) {
-        out.head.u32(u32::try_from(self.len()).expect("lists are pages"));
+        out.head.u32(u32::try_from(self.len()).expect("a list holds at most one page"));
         self.iter().for_each(|value| value.put(out));
     }
 
     fn get(from: &mut In<'_>) -> Result<Self, Malformed> {
-        // Room is taken as values come, not for as many as somebody says there are.
+        // Allocate as values are decoded, because the declared count is untrusted.
         (0..from.head.u32()?).map(|_| T::get(from)).collect()
     }
 }
@@ -413,7 +417,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
     }
 }
 
-/// What the codec of the log can write.
+/// Implements [`Wire`] for types that the log's codec can already encode.
 macro_rules! plain {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$from:ident| $get:expr;)+) => {$(
         impl Wire for $type {
@@ -442,7 +446,7 @@ plain! {
     };
     String: |value, w| w.bytes(value.as_bytes()), |r| r.str().map(ToOwned::to_owned);
     Arc<str>: |value, w| w.bytes(value.as_bytes()), |r| r.str().map(Into::into);
-    // What a prefix may be was proved by who took the request.
+    // The node that received the request has already validated the prefix.
     NamePrefix: |value, w| w.bytes(AsRef::<str>::as_ref(value).as_bytes()), |r| {
         NamePrefix::of_stream(r.str()?).map_err(|_| Malformed)
     };

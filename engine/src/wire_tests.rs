@@ -1,4 +1,4 @@
-//! The same is read as was written, and garbage is refused.
+//! Tests of the peer codec: round trips, and rejection of malformed input.
 
 use model::{BatchBuilder, Scope, SecretHash, ShardId, record::Span};
 use proptest::prelude::*;
@@ -42,7 +42,7 @@ fn batch() -> Batch {
     builder.finish().expect("valid")
 }
 
-/// One of each.
+/// Returns at least one operation of each kind.
 fn ops() -> Vec<Op> {
     let limits = ReadLimits { count: Some(1), bytes: None, until: Some(u64::MAX), batches: 4, by_age: true };
     let fence = || FencingToken::try_from("token").expect("valid");
@@ -214,7 +214,7 @@ fn all_that_nodes_say_comes_out_as_it_went_in() {
     let lines = (1..).zip(ops()).map(|(id, op)| Line::Ask(id, op));
     let lines = lines.chain((1..).zip(replies()).map(|(id, reply)| Line::Answer(id, reply)));
     for line in lines.chain(mail.map(Line::Mail)).chain([Line::Forget(3)]) {
-        let again = Line::unpack(&bytes_of(&line)).expect("it was just packed");
+        let again = Line::unpack(&bytes_of(&line)).expect("the frame was just encoded");
         assert_eq!(format!("{again:?}"), format!("{line:?}"));
     }
 }
@@ -239,7 +239,7 @@ fn records_that_are_read_stay_in_the_message() {
         pinned_bytes: 0,
     };
     let bytes = bytes_of(&Line::Answer(5, Reply::Read(read.clone())));
-    let Ok(Line::Answer(5, Reply::Read(found))) = Line::unpack(&bytes) else { panic!("an answer") };
+    let Ok(Line::Answer(5, Reply::Read(found))) = Line::unpack(&bytes) else { panic!("expected a read response") };
     assert_eq!(found, ReadReply { pinned_bytes: bytes.len(), ..read });
     assert!(bytes.as_ptr_range().contains(&found.batches[1].runs[0].as_ptr()), "nothing was copied");
 }
@@ -256,7 +256,7 @@ fn messages_for_several_groups_go_to_their_shards() {
     let (group, message) = a_question(3);
     let expected = vec![(ShardId(0), rest), (ShardId(1), Mail::Replica(group, message, Vec::new()))];
     assert_eq!(all.by_shard(shard_of), Some(expected));
-    assert_eq!(Mail::Replicas([4, 5].map(a_question).into()).by_shard(shard_of), None, "nobody has it");
+    assert_eq!(Mail::Replicas([4, 5].map(a_question).into()).by_shard(shard_of), None, "no shard has group 5");
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn frames_come_as_one_piece() {
     let message = PeerMessage::Copy(crate::format::peer::Copy::WantsRecords(StreamId(4), 5));
     let frames = vec![Bytes::from_static(b"a frame "), Bytes::from_static(b"and another")];
     let line = Line::Mail(Mail::Replica(GroupId(3), message.clone(), frames));
-    let Ok(Line::Mail(found)) = Line::unpack(&bytes_of(&line)) else { panic!("mail") };
+    let Ok(Line::Mail(found)) = Line::unpack(&bytes_of(&line)) else { panic!("expected an envelope") };
     assert_eq!(found, Mail::Replica(GroupId(3), message, vec![Bytes::from_static(b"a frame and another")]));
 }
 

@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::grpc`.
+//! libFuzzer entry point for `targets::grpc`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

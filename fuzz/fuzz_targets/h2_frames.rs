@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::h2_frames`.
+//! libFuzzer entry point for `targets::h2_frames`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

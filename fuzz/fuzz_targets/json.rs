@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::json`.
+//! libFuzzer entry point for `targets::json`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::log_extents`.
+//! libFuzzer entry point for `targets::log_extents`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

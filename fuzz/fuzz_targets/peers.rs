@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::peers`.
+//! libFuzzer entry point for `targets::peers`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

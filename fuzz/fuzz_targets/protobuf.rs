@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::protobuf`.
+//! libFuzzer entry point for `targets::protobuf`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

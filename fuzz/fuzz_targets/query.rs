@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::query`.
+//! libFuzzer entry point for `targets::query`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

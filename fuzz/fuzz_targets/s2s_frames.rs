@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::s2s_frames`.
+//! libFuzzer entry point for `targets::s2s_frames`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

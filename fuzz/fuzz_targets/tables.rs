@@ -1,4 +1,4 @@
-//! Hands libFuzzer's inputs to `targets::tables`.
+//! libFuzzer entry point for `targets::tables`.
 #![cfg_attr(fuzzing, no_main)]
 
 #[cfg(fuzzing)]

@@ -1,4 +1,4 @@
-//! Frames of s2s sessions: cut from a body in arbitrary chunks, decompressed, encoded again.
+//! Fuzzes s2s session frames: decoding from arbitrary chunks, decompression and re-encoding.
 
 use api::compression::{COMPRESSED_BYTES_MIN, Compression, Compressor};
 use api::s2s::{Flags, Frame, FrameDecoder, append_input, frame_header};
@@ -7,7 +7,8 @@ use model::limits::FRAME_PAYLOAD_BYTES_MAX;
 
 use crate::input::Input;
 
-/// The input says how to cut, then what: bytes as they are, or a payload that we compress, and then perhaps damage.
+/// Runs the target. The input gives the chunk sizes, followed by either a raw body or a payload that the target
+/// compresses and then corrupts.
 pub fn s2s_frames(input: &[u8]) {
     let mut input = Input::new(input);
     let mode = input.u8();
@@ -19,24 +20,24 @@ pub fn s2s_frames(input: &[u8]) {
     }
 }
 
-/// What a decoder makes of a body: its frames, and whether it ended well.
+/// The decoded frames of a body, and whether it ended without an error.
 type Decoded = (Vec<Frame>, bool);
 
 fn check_body(body: &[u8], cuts: &[usize]) -> Decoded {
     let whole = decoded([Bytes::copy_from_slice(body)]);
-    assert_eq!(decoded(chunks(body, cuts)), whole, "where a body is cut does not matter");
+    assert_eq!(decoded(chunks(body, cuts)), whole, "chunk boundaries do not affect decoding");
     let mut encoded = Vec::new();
     let mut regular = Vec::new();
     for frame in &whole.0 {
         let Frame::Regular { payload, reconnect_advised } = frame else { continue };
-        assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "what comes out is bounded");
+        assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "decoded payloads are bounded");
         let flags = Flags { compression: Compression::None, reconnect_advised: *reconnect_advised };
         encoded.extend_from_slice(&frame_header(payload.len(), flags));
         encoded.extend_from_slice(payload);
         regular.push(frame.clone());
         let _ = append_input(payload.clone());
     }
-    assert_eq!(decoded([encoded.into()]), (regular, true), "a frame reads back");
+    assert_eq!(decoded([encoded.into()]), (regular, true), "frames round-trip");
     whole
 }
 
@@ -59,7 +60,7 @@ fn decoded(chunks: impl IntoIterator<Item = Bytes>) -> Decoded {
     (frames, decoder.finish().is_ok())
 }
 
-/// Chunks of these sizes, and the rest.
+/// Splits `body` into chunks of these sizes, plus the remainder.
 fn chunks(body: &[u8], cuts: &[usize]) -> Vec<Bytes> {
     let mut rest = Input::new(body);
     let mut chunks: Vec<Bytes> = cuts.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
@@ -79,8 +80,8 @@ fn compressed(input: &mut Input<'_>, cuts: &[usize]) {
     let mut body = frame_header(packed.len(), Flags { compression, reconnect_advised: false }).to_vec();
     body.extend_from_slice(&packed);
     let frame = Frame::Regular { payload: payload.into(), reconnect_advised: false };
-    assert_eq!(check_body(&body, cuts), (vec![frame], true), "what is compressed reads back");
-    // Somewhere behind the length, which would only make the body end early.
+    assert_eq!(check_body(&body, cuts), (vec![frame], true), "compressed frames round-trip");
+    // Corrupt a byte after the length prefix. A corrupt length would only truncate the body.
     let (place, bits) = damage;
     let at = 3 + place % (body.len() - 3);
     body[at] ^= bits;

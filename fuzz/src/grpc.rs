@@ -1,4 +1,4 @@
-//! gRPC bodies: messages cut out of arbitrary chunks, what is in them, and stored records on their way out.
+//! Fuzzes gRPC bodies: message framing from arbitrary chunks, message decoding, and the encoding of stored records.
 
 use api::compression::{Compression, Compressor};
 use api::grpc::append::append_request;
@@ -10,7 +10,7 @@ use model::stored::StoredRecords;
 use crate::input::Input;
 use crate::meaning::check_input;
 
-/// The input says how to cut and how messages are compressed, then comes the body.
+/// Runs the target. The input gives the compression and the chunk sizes, followed by the body.
 pub fn grpc(input: &[u8]) {
     let mut input = Input::new(input);
     let mode = input.u8();
@@ -29,7 +29,7 @@ pub fn grpc(input: &[u8]) {
     }
 }
 
-/// What a decoder makes of a body: its messages, and whether it ended well.
+/// The decoded messages of a body, and whether it ended without an error.
 type Decoded = (Vec<Bytes>, bool);
 
 fn check_body(body: &[u8], encoding: Compression, cuts: &[usize]) {
@@ -37,18 +37,18 @@ fn check_body(body: &[u8], encoding: Compression, cuts: &[usize]) {
     let mut rest = Input::new(body);
     let mut chunks: Vec<Bytes> = cuts.iter().map(|len| Bytes::copy_from_slice(rest.take(*len))).collect();
     chunks.push(Bytes::copy_from_slice(rest.rest()));
-    assert_eq!(decoded(chunks, encoding), whole, "where a body is cut does not matter");
+    assert_eq!(decoded(chunks, encoding), whole, "chunk boundaries do not affect decoding");
     let only = only_message(Bytes::copy_from_slice(body), encoding).ok();
     assert_eq!(only.as_ref(), whole.0.first().filter(|_| whole.1 && whole.0.len() == 1));
     let mut encoded = Vec::new();
     for message in &whole.0 {
-        assert!(message.len() <= MESSAGE_BYTES_MAX, "what comes out is bounded");
+        assert!(message.len() <= MESSAGE_BYTES_MAX, "decoded messages are bounded");
         let mut outgoing = Outgoing::with_capacity(message.len());
         outgoing.message().extend_from_slice(message);
         encoded.extend(outgoing.framed(&mut Compressor::new(encoding)));
         check_message(message.clone());
     }
-    assert_eq!(decoded([encoded.into()], encoding), (whole.0, true), "a message reads back");
+    assert_eq!(decoded([encoded.into()], encoding), (whole.0, true), "messages round-trip");
 }
 
 fn decoded(chunks: impl IntoIterator<Item = Bytes>, encoding: Compression) -> Decoded {
@@ -85,10 +85,10 @@ fn check_message(message: Bytes) {
     }
 }
 
-/// What is sent of stored records is what is stored.
+/// Checks that a read response contains exactly the stored records.
 fn check_stored(run: &[u8]) {
     if run.len() > CONTROL_BYTES_MAX / 2 {
-        // Clients decode answers; a server decodes no messages so large.
+        // The server's decoder rejects messages this large. Only clients decode read responses.
         return;
     }
     let Ok(records) = StoredRecords::new(run).collect::<Result<Vec<_>, _>>() else { return };

@@ -1,9 +1,10 @@
-//! The frames of an HTTP/2 connection, as the frame meter of the server follows them.
+//! Fuzzes the server's HTTP/2 frame meter.
 
 use crate::frame_meter::{Came, FrameMeter};
 use crate::input::Input;
 
-/// Follows the input as one direction and as the other: whole, in pieces, and as a reader that goes from head to head.
+/// Feeds the input to the meter in both directions, whole and in chunks, and compares the counts with a reference
+/// parser.
 pub fn h2_frames(input: &[u8]) {
     let mut input = Input::new(input);
     let open = u32::from(input.u16());
@@ -20,7 +21,7 @@ pub fn h2_frames(input: &[u8]) {
     if let Ok(came) = expected {
         assert_eq!(came, by_heads(bytes));
         assert_eq!(whole.in_block(), cut.in_block());
-        // What is left of the credit shows in how many PINGs it pays for; only between two frames is one a PING.
+        // Measure the remaining credit by counting accepted PINGs. This works only at a frame boundary.
         let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.came(PING, 7, open).is_err());
         if ends_between_frames(bytes) {
             let count = pings(&mut whole);
@@ -49,7 +50,7 @@ fn added(a: Came, b: Came) -> Came {
     }
 }
 
-/// The frames of `bytes` as `(kind, length, what is there of the payload)`.
+/// Returns the frames of `bytes` as `(type, declared length, available payload)`.
 fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (u8, usize, &[u8])> {
     std::iter::from_fn(move || {
         let (head, rest) = bytes.split_first_chunk::<9>()?;

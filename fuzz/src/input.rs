@@ -1,4 +1,4 @@
-//! Takes decisions off the front of a fuzzer's input. An input that has run out decides 0, so that every input is one.
+//! Reads structured values from the start of a fuzzer input. An exhausted input yields zeros, so every input is valid.
 
 pub(crate) struct Input<'a>(&'a [u8]);
 
@@ -27,7 +27,7 @@ impl<'a> Input<'a> {
         u64::from_le_bytes(self.array())
     }
 
-    /// At most so many bytes.
+    /// Consumes and returns at most `len` bytes.
     pub(crate) fn take(&mut self, len: usize) -> &'a [u8] {
         let (head, rest) = self.0.split_at(len.min(self.0.len()));
         self.0 = rest;

@@ -1,4 +1,4 @@
-//! JSON bodies from clients.
+//! Fuzzes the JSON request bodies.
 
 use api::compression::Compressor;
 use api::json::{
@@ -11,8 +11,9 @@ use model::{BasinConfig, StreamConfig};
 
 use crate::meaning::check_input;
 
-/// Decodes the input as each body; what decodes must mean the same when it is encoded and decoded again. An input that begins
-/// with a tilde says how to make a long body: what stands between the next two is repeated.
+/// Decodes the input as every kind of body, and checks that decoded values survive a round trip.
+///
+/// An input of the form `~head~unit~tail` describes a long body in which `unit` is repeated.
 pub fn json(input: &[u8]) {
     if let Some(parts) = input.strip_prefix(b"~") {
         return check_long_body(parts);
@@ -29,10 +30,10 @@ pub fn json(input: &[u8]) {
     if let (Some((batch, conditions)), Ok((same, its))) = (&first_form, append_input(input, Format::Base64))
         && conditions.match_seq_num == its.match_seq_num
     {
-        assert_eq!(*batch, same, "what both forms take means the same");
+        assert_eq!(*batch, same, "both append formats decode to the same batch");
     }
     if let Some(request) = checked(parse_issue_access_token(input)) {
-        // What a token may do is within what the most powerful one may.
+        // Every valid scope is contained in the full scope.
         assert_eq!(request.scope.check_within(&model::Scope::all()), Ok(()), "{request:?}");
     }
     if let Some(request) = checked(parse_create_basin(input)) {
@@ -68,7 +69,7 @@ pub fn json(input: &[u8]) {
     }
 }
 
-/// A body that is decompressed only as far as its decoder reads comes to the same as the whole.
+/// Checks that a body whose decompression stops early decodes to the same result as the whole body.
 fn check_long_body(parts: &[u8]) {
     let mut parts = parts.splitn(3, |byte| *byte == b'~');
     let mut next = || parts.next().unwrap_or_default();
@@ -78,8 +79,8 @@ fn check_long_body(parts: &[u8]) {
     }
     let whole = [head, &unit.repeat(LONG_BYTES / unit.len()), tail].concat();
     let Some(packed) = Compressor::new(Compression::Gzip).compress(&[&whole]) else { return };
-    let plain = decompress_input(Compression::Gzip, &packed, whole.len()).expect("we have compressed it");
-    assert!(whole.starts_with(&plain), "nothing is made up");
+    let plain = decompress_input(Compression::Gzip, &packed, whole.len()).expect("the target compressed this body");
+    assert!(whole.starts_with(&plain), "the output is a prefix of the original");
     let kind = |decoded: Result<_, ApiError>| decoded.map_err(|error| error.code());
     for format in [Format::Raw, Format::Base64] {
         assert_eq!(kind(append_input(&plain, format)), kind(append_input(&whole, format)));
@@ -87,15 +88,15 @@ fn check_long_body(parts: &[u8]) {
     assert_eq!(kind(first_form_input(&plain)), kind(first_form_input(&whole)));
 }
 
-/// Enough for a look at what is decompressed.
+/// Large enough to trigger the early check during decompression.
 const LONG_BYTES: usize = 300 << 10;
 
-/// What was decoded; else the error must be one that a client can be told.
+/// Returns the decoded value. On error, asserts that it is a well-formed client error.
 fn checked<T>(decoded: Result<T, ApiError>) -> Option<T> {
     decoded
         .map_err(|error| {
-            assert!(matches!(error.status(), 400 | 422), "what a client sent is the client's fault: {error:?}");
-            serde_json::from_str::<serde_json::Value>(&error.body_json()).expect("what we write is JSON");
+            assert!(matches!(error.status(), 400 | 422), "invalid input is a client error: {error:?}");
+            serde_json::from_str::<serde_json::Value>(&error.body_json()).expect("the error body is valid JSON");
         })
         .ok()
 }

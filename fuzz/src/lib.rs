@@ -1,7 +1,7 @@
-//! What each fuzz target does with its input. Plain functions that panic when something does not hold, so that stable
-//! runs them too (`tests/seeds.rs`).
+//! The logic of the fuzz targets. Each is a plain function that panics if a property is violated, so that a test can
+//! also run it on stable Rust.
 
-/// A file of the server, which is a program and no library.
+/// Included by path, because the server is a binary crate and cannot be a dependency.
 #[path = "../../server/src/http/frames.rs"]
 mod frame_meter;
 mod frames;

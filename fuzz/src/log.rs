@@ -1,7 +1,7 @@
-//! The log as a disk may return it: arbitrary bytes, damaged extents, checkpoints, operations.
+//! Fuzzes the log readers with arbitrary bytes, corrupt extents, checkpoints and control operations.
 //!
-//! A fuzzer does not guess checksums, so the target makes them: what it writes is as intact as what the engine writes, but
-//! its fields are the fuzzer's.
+//! A fuzzer cannot guess checksums, so the target computes them. Its output is as well-formed as the engine's, but the
+//! fuzzer chooses the field values.
 
 use bytes::Bytes;
 use engine::format::FORMAT;
@@ -20,7 +20,7 @@ use model::{GroupId, Routes, ShardId, StreamId};
 
 use crate::input::Input;
 
-/// The first byte says which parser, the rest is for it.
+/// Runs the target. The first byte selects the parser, and the rest is its input.
 pub fn log_extents(input: &[u8]) {
     let mut input = Input::new(input);
     match input.u8() % 5 {
@@ -35,7 +35,7 @@ pub fn log_extents(input: &[u8]) {
 const DIRECTORY_ID: u128 = 7;
 const SHARD: ShardId = ShardId(0);
 const GEOMETRY: Geometry = Geometry { segment_bytes: 16 * BLOCK_BYTES as u64 };
-/// As many segments as a written log may have.
+/// Maximum number of segments in a generated log.
 const SEGMENTS_MAX: u64 = 3;
 const BEGIN: LogEnd = LogEnd { end: GEOMETRY.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
 
@@ -59,13 +59,13 @@ impl LogImage for Disk {
 }
 
 impl Disk {
-    /// Segments that hold nothing yet.
+    /// Creates a disk with empty segments.
     fn of(numbers: impl IntoIterator<Item = u64>) -> Self {
         let segments = numbers.into_iter().map(|number| (SegmentNo(number), blank_segment(SegmentNo(number))));
         Self { segments: segments.collect(), checkpoint: None }
     }
 
-    /// Writes as much as the segment has room for.
+    /// Writes `bytes` at `lsn`, truncated at the end of the segment.
     fn write(&mut self, lsn: Lsn, bytes: &[u8]) {
         let segment = GEOMETRY.segment(lsn);
         let Some((_, file)) = self.segments.iter_mut().find(|(number, _)| *number == segment) else { return };
@@ -89,7 +89,7 @@ fn blank_segment(segment: SegmentNo) -> Vec<u8> {
     bytes
 }
 
-/// Scans and returns the frames that were handed out, by extent.
+/// Scans the log. Returns the frames of each extent, and the end of the log if the scan succeeded.
 fn scanned(disk: &Disk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
     let mut extents = Vec::new();
     let end = scan(disk, GEOMETRY, BEGIN, Lsn(0), |extent| {
@@ -102,7 +102,7 @@ fn scanned(disk: &Disk) -> (Vec<Vec<Frame>>, Option<ScanEnd>) {
     (extents, end)
 }
 
-/// A segment file of any name, with any bytes in it.
+/// Scans a segment file with an arbitrary number and arbitrary contents.
 fn arbitrary_segment(input: &mut Input<'_>) {
     let mut disk = Disk::of([1]);
     let other = input.u64();
@@ -111,7 +111,7 @@ fn arbitrary_segment(input: &mut Input<'_>) {
     }
     let bytes = input.rest();
     for (segment, file) in &mut disk.segments {
-        // The other one has its bytes from the start on, so that its header is arbitrary too.
+        // Overwrite the second segment from offset 0, so that its header is arbitrary too.
         let start = if segment.0 == 1 { BLOCK_BYTES } else { 0 };
         let len = bytes.len().min(file.len() - start);
         file[start..start + len].copy_from_slice(&bytes[..len]);
@@ -148,7 +148,8 @@ fn config() -> ShardConfig {
 
 type Frame = (FrameHeader, Vec<u8>);
 
-/// A log as the input describes it must read back; with bytes changed, nothing but a beginning of it may.
+/// Writes the log that the input describes and checks that it reads back. After corruption, only a prefix may read
+/// back.
 fn written_log(input: &mut Input<'_>) {
     let mut disk = Disk::of(1..=SEGMENTS_MAX);
     let mut at = BEGIN;
@@ -178,7 +179,7 @@ fn written_log(input: &mut Input<'_>) {
         }
         header.frames_bytes = u32::try_from(body.len()).expect("an extent is small");
         if header.end() > GEOMETRY.end(GEOMETRY.segment(at.end)) || GEOMETRY.offset(at.end) == 0 {
-            // No room left here, as for the log's writer. The extent goes to the next segment.
+            // The segment is full, so move to the next one, as the log writer does.
             let next = SegmentNo(GEOMETRY.segment(Lsn(at.end.0 - 1)).0 + 1);
             if next.0 > SEGMENTS_MAX {
                 break;
@@ -204,7 +205,7 @@ fn written_log(input: &mut Input<'_>) {
     let (read, end) = scanned(&disk);
     assert!(read == written, "an intact log reads back");
     if let Some(end) = end {
-        assert_eq!(end.log.prev_lsn, at.prev_lsn, "the log goes on behind its last extent");
+        assert_eq!(end.log.prev_lsn, at.prev_lsn, "the log resumes after its last extent");
     }
     for (place, bits) in damages {
         let place = u64::from(place) % (SEGMENTS_MAX * GEOMETRY.segment_bytes);
@@ -212,7 +213,7 @@ fn written_log(input: &mut Input<'_>) {
         file[usize::try_from(place % GEOMETRY.segment_bytes).expect("small")] ^= bits;
     }
     let (read, _) = scanned(&disk);
-    assert!(written.starts_with(&read), "a damaged log reads back in part, and as it was");
+    assert!(written.starts_with(&read), "a corrupt log reads back as an unchanged prefix");
 }
 
 fn check_proof(header: &ExtentHeader, extent: &[u8], frames: &[Frame]) {
@@ -255,7 +256,7 @@ fn frame(input: &mut Input<'_>) -> Frame {
     (header, payload)
 }
 
-/// Pieces of the input's kinds and bytes. Rows that are read mean the same when they are written and read again.
+/// Builds a checkpoint from the input's piece kinds and payloads, and checks that its rows survive a round trip.
 fn checkpoint(input: &mut Input<'_>) {
     let mut pieces = Vec::new();
     while !input.is_empty() {
@@ -263,7 +264,7 @@ fn checkpoint(input: &mut Input<'_>) {
         let len = usize::from(input.u16() & 0x3ff);
         let mut payload = input.take(len).to_vec();
         if kind == 1 {
-            // The rest of what the head says is the fuzzer's.
+            // Prepend a valid identity. The fuzzer supplies the rest of the header.
             let mut head = DIRECTORY_ID.to_le_bytes().to_vec();
             head.extend_from_slice(&SHARD.0.to_le_bytes());
             head.extend_from_slice(&GEOMETRY.segment_bytes.to_le_bytes());
@@ -298,14 +299,14 @@ fn operation(bytes: &[u8]) {
     }
 }
 
-/// What replay makes of the frame of a batch.
+/// Checks how replay decodes a batch frame.
 fn batch(input: &mut Input<'_>) {
     let (mut header, _) = frame(input);
     let payload = Bytes::copy_from_slice(input.rest());
     header.payload_bytes = u32::try_from(payload.len()).expect("small");
     let known = BatchPayload::of(&header, &payload);
     assert!(known.is_err() || known.is_ok_and(|batch| batch.records_offset <= payload.len()));
-    // Replay refuses any other at once.
+    // Replay rejects other payload kinds and flags immediately.
     header.payload_kind = 1;
     header.flags &= FLAG_COMMANDS;
     let Some(op) = fuzzing::batch_op(&header, &payload, EXTENT_HEADER_BYTES) else { return };

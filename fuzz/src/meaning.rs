@@ -1,4 +1,4 @@
-//! What a batch means, whatever bytes it came in; and that this survives being encoded, stored and read.
+//! Round-trip checks for a decoded batch: its contents must survive encoding, storing and reading.
 
 use api::proto::{AppendRecord, encode_append_input};
 use api::sse::EventId;
@@ -7,7 +7,7 @@ use model::limits::BATCH_RECORDS_MAX;
 use model::stored::{StoredRecords, put_batch, tail_field};
 use model::{Batch, Position};
 
-/// Encodes a decoded input again and decodes that: nothing of its meaning may change.
+/// Re-encodes a decoded input, decodes the result, and checks that nothing changed.
 pub(crate) fn check_input(batch: &Batch, conditions: &AppendConditions) {
     let bytes = batch.bytes();
     let headers: Vec<Vec<_>> = batch.records().iter().map(|r| r.headers(bytes).collect()).collect();
@@ -18,7 +18,7 @@ pub(crate) fn check_input(batch: &Batch, conditions: &AppendConditions) {
         .map(|(record, headers)| AppendRecord { timestamp: record.timestamp, headers, body: record.body(bytes) })
         .collect();
     let encoded = encode_append_input(&records, conditions);
-    let (again, conditions_again) = proto::append_input(encoded.into()).expect("what was accepted is accepted again");
+    let (again, conditions_again) = proto::append_input(encoded.into()).expect("a re-encoded input is accepted");
     assert_eq!(conditions_again, *conditions);
     assert_eq!(again.records().len(), batch.records().len());
     for (left, right) in batch.records().iter().zip(again.records()) {
@@ -26,7 +26,7 @@ pub(crate) fn check_input(batch: &Batch, conditions: &AppendConditions) {
         assert!(left.headers(bytes).eq(right.headers(again.bytes())));
         assert_eq!(left.body(bytes), right.body(again.bytes()));
         assert_eq!(left.command(bytes), right.command(again.bytes()));
-        assert_eq!(left.is_command, left.command(bytes).is_some(), "an accepted command does something");
+        assert_eq!(left.is_command, left.command(bytes).is_some(), "an accepted command record is parseable");
     }
     assert_eq!(batch.metered_bytes(), again.metered_bytes());
     assert_eq!(batch.stored_bytes_max(), again.stored_bytes_max());
@@ -34,9 +34,9 @@ pub(crate) fn check_input(batch: &Batch, conditions: &AppendConditions) {
     check_stored(batch, conditions.match_seq_num.unwrap_or(0));
 }
 
-/// Stores the batch and reads it back, in every form that a reader may ask for.
+/// Stores the batch and reads it back in every response format.
 fn check_stored(batch: &Batch, first_seq_num: u64) {
-    // A number that would overflow is refused before anything is stored.
+    // The engine rejects a sequence number that would overflow before it stores anything.
     let first_seq_num = first_seq_num.min(u64::MAX - BATCH_RECORDS_MAX as u64);
     let mut timestamps = [0; BATCH_RECORDS_MAX];
     for (timestamp, record) in timestamps.iter_mut().zip(batch.records()) {
@@ -61,7 +61,7 @@ fn check_stored(batch: &Batch, first_seq_num: u64) {
     let tail = Position { seq_num: first_seq_num + batch.records().len() as u64, timestamp: timestamps[0] };
     for format in [Format::Raw, Format::Base64] {
         let text = json::read_batch(&[&run], Some(tail), format).expect("intact");
-        serde_json::from_slice::<serde_json::Value>(&text).expect("what we write is JSON");
+        serde_json::from_slice::<serde_json::Value>(&text).expect("the output is valid JSON");
         let mut delivered = EventId::default();
         sse::batch(&[&run], Some(tail), format, &mut delivered).expect("intact");
         assert_eq!((delivered.count, delivered.bytes), (batch.records().len() as u64, metered_bytes));

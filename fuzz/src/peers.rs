@@ -1,14 +1,14 @@
-//! What another node may send over a link: it is refused, or means something that is the same when it is sent on.
+//! Fuzzes peer messages. A message is either rejected or survives a round trip unchanged.
 
 use bytes::Bytes;
 use engine::wire::{Line, Parcel, Terse};
 
-/// The input is one message, without its frame.
+/// Runs the target. The input is one message without its framing.
 pub fn peers(input: &[u8]) {
     let _ = Terse::default().restore(input);
     let Ok(line) = Line::unpack(&Bytes::copy_from_slice(input)) else { return };
     let packed = bytes_of(&line);
-    let again = Line::unpack(&packed).expect("what was understood can be said");
+    let again = Line::unpack(&packed).expect("a re-encoded message decodes");
     assert_eq!(bytes_of(&again), packed);
     let Parcel { head, payload } = line.pack();
     if let Some(short) = Terse::default().shorten(&head, &payload) {

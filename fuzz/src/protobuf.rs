@@ -1,4 +1,4 @@
-//! Protobuf messages from clients, and stored records as a disk may return them.
+//! Fuzzes protobuf request messages and the decoding of stored records.
 
 use api::{Format, json, proto};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use model::stored::StoredRecords;
 
 use crate::meaning::check_input;
 
-/// Decodes the input as each message; what decodes must mean the same when it is encoded and decoded again.
+/// Decodes the input as every kind of message, and checks that decoded values survive a round trip.
 pub fn protobuf(input: &[u8]) {
     if let Ok((batch, conditions)) = proto::append_input(Bytes::copy_from_slice(input)) {
         check_input(&batch, &conditions);
@@ -22,6 +22,6 @@ pub fn protobuf(input: &[u8]) {
     }
     let is_whole = StoredRecords::new(input).all(|record| record.is_ok());
     for format in [Format::Raw, Format::Base64] {
-        assert_eq!(json::read_batch(&[input], None, format).is_ok(), is_whole, "damage is told, never written out");
+        assert_eq!(json::read_batch(&[input], None, format).is_ok(), is_whole, "corruption is reported, never encoded");
     }
 }

@@ -1,12 +1,12 @@
-//! Query strings and the headers that we parse.
+//! Fuzzes the parsers of query strings and headers.
 
 use api::query::{ListQuery, ReadQuery, ReadStart};
 use api::sse::EventId;
 use api::{json, negotiate};
 
-/// Decodes the input as each; a query that decodes must mean the same when it is written and decoded again.
+/// Runs every parser on the input, and checks that a parsed query survives a round trip.
 pub fn query(input: &[u8]) {
-    // What is not UTF-8 never reaches these parsers: URIs and headers are text.
+    // URIs and headers are text, so these parsers never see invalid UTF-8.
     let Ok(text) = std::str::from_utf8(input) else { return };
     let read = ReadQuery::parse(text);
     if let Ok(read) = read {

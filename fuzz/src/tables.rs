@@ -1,6 +1,6 @@
-//! Tables of the index as a disk may return them: ends, blocks, lists of tables, and whole ones with bytes changed.
+//! Fuzzes the index table readers with footers, blocks, manifests and corrupted tables.
 //!
-//! A fuzzer does not guess checksums, so the target makes them.
+//! A fuzzer cannot guess checksums, so the target computes them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use table::{BLOCK_BYTES, Block, Builder, FileId, Key, Manifest, Place, Row, Tabl
 
 use crate::input::Input;
 
-/// The first byte says which parser, the rest is for it.
+/// Runs the target. The first byte selects the parser, and the rest is its input.
 pub fn tables(input: &[u8]) {
     let mut input = Input::new(input);
     match input.u8() % 4 {
@@ -23,14 +23,15 @@ pub fn tables(input: &[u8]) {
 const FOOTER_BYTES: usize = 128;
 const ID: TableId = TableId(5);
 
-/// A footer, and fences and tallies of any bytes.
+/// Opens a table with an arbitrary footer, fences and tallies.
 fn end(input: &mut Input<'_>) {
     let mut footer = [0; FOOTER_BYTES];
     let given = input.take(FOOTER_BYTES);
     footer[..given.len()].copy_from_slice(given);
     let mut tail = input.rest().to_vec();
     tail.resize((tail.len() + FOOTER_BYTES).next_multiple_of(BLOCK_BYTES) - FOOTER_BYTES, 0);
-    // Magic and version are right, or nothing behind them would be met; whether the checksums are is the fuzzer's.
+    // Use a valid magic and version, so that parsing gets past them. The fuzzer decides if the checksum of the tail is
+    // valid.
     footer[..8].copy_from_slice(b"MRTABLE1");
     footer[12..16].copy_from_slice(&1u32.to_le_bytes());
     if footer[8] & 1 == 0 {
@@ -46,11 +47,11 @@ fn end(input: &mut Input<'_>) {
     for key in [Key::MIN, info.first_key, info.last_key] {
         let block = table.search(&key);
         assert!(table.offset(block) < info.tail_offset());
-        assert!(table.block(block, &tail[..BLOCK_BYTES]).is_err(), "an end is no block");
+        assert!(table.block(block, &tail[..BLOCK_BYTES]).is_err(), "a table's tail is not a valid block");
     }
 }
 
-/// A block of any rows, under a fence that is right or not.
+/// Parses a block with arbitrary rows, which may or may not match its fence key.
 fn block(input: &mut Input<'_>) {
     let (mut image, _) = build(&BTreeMap::from([(row(input).key, Row { key: Key::MIN, ..row(input) })]));
     let table = Table::open(&image).expect("just built");
@@ -63,7 +64,7 @@ fn block(input: &mut Input<'_>) {
     }
 }
 
-/// A list of tables that is read is written as it was.
+/// Checks that a decoded manifest encodes to the same bytes.
 fn manifest(input: &mut Input<'_>) {
     let mut bytes = b"MRTABS01\0\0\0\0\x01\0\0\0".to_vec();
     bytes.extend_from_slice(input.rest());
@@ -76,7 +77,7 @@ fn manifest(input: &mut Input<'_>) {
     }
 }
 
-/// A table as the input describes it reads back; with a byte changed, none of it that was changed does.
+/// Builds the table that the input describes and checks that it reads back. After a byte is changed, reading must fail.
 fn written(input: &mut Input<'_>) {
     let (change_at, bits) = (input.u32() as usize, input.u8());
     let mut rows = BTreeMap::new();
@@ -94,13 +95,13 @@ fn written(input: &mut Input<'_>) {
     if bits != 0 {
         let at = change_at % image.len();
         image[at] ^= bits;
-        assert!(self::read(&image, blocks_count).is_none(), "a damaged one does not");
+        assert!(self::read(&image, blocks_count).is_none(), "a corrupt table is rejected");
     }
 }
 
 fn build(rows: &BTreeMap<Key, Row>) -> (Vec<u8>, u32) {
     let mut builder = Builder::new(ID, 0);
-    rows.values().for_each(|row| builder.push(row).expect("sorted and possible"));
+    rows.values().for_each(|row| builder.push(row).expect("the rows are sorted and valid"));
     let built = builder.finish().expect("there are rows");
     (built.bytes, built.info.blocks_count)
 }
@@ -111,7 +112,7 @@ fn read(image: &[u8], blocks_count: u32) -> Option<Vec<Block>> {
     (0..blocks_count).zip(image.chunks(BLOCK_BYTES)).map(block).collect()
 }
 
-/// What a block of rows promises.
+/// Checks the invariants of a block.
 fn check(block: &Block) {
     let rows: Vec<_> = block.rows().collect();
     assert_eq!(rows.len(), block.rows_count());
@@ -128,7 +129,7 @@ fn prove(block: &mut [u8], number: u32) {
     block[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// A possible row. Few bits are large numbers often enough, and small ones often.
+/// Generates a valid row. The bits of `shape` select large or small values, so that both occur often.
 fn row(input: &mut Input<'_>) -> Row {
     let shape = input.u8();
     let number = |input: &mut Input<'_>, is_large: bool| if is_large { input.u64() } else { input.u8().into() };

@@ -1,4 +1,4 @@
-//! The targets' logic on stable: every seed, each seed with one byte changed, and each cut short.
+//! Runs the fuzz targets on stable Rust with every seed, its single-byte mutations and its prefixes.
 
 use std::fs;
 use std::path::Path;

@@ -1,50 +1,53 @@
-//! How a stream of the classes Standard and Express is found (ADR 0031).
+//! Name claims, which route requests to streams of the Standard and Express storage classes (ADR 0031).
 //!
-//! It lives in a shard of its class, with its configuration and its records. The group of its slot has a *claim* of its name: a row that
-//! keeps any other stream from having that name, and says where to ask. A claim has a ticket, which the class has given out, and for which it
-//! creates one stream at most. So there is no stream without a claim, and a claim whose ticket is spent and whose stream is not there may go.
+//! Such a stream lives in a shard of its class, together with its configuration and records. The group that owns the
+//! stream's slot holds a *claim* on the name: a row that reserves the name and points to the class shard.
+//!
+//! Each claim carries a create token issued by the class, and the class creates at most one stream per token. Every
+//! stream therefore has a claim, and a claim can be deleted once its token is spent and its stream does not exist.
 
 use crate::config::{MeteredClass, ResolvedStreamConfig, StreamConfig};
 use crate::limits::STORAGE_CLASS_BYTES_MAX;
 use crate::placement::{GroupId, Slot, StreamId};
 
-/// Shards that a class can have.
+/// Maximum number of shards per storage class.
 pub const CLASS_SHARDS_MAX: u8 = 9;
 
-/// A claim, as the group of its name tells it.
+/// A claim, as returned by the group that owns the stream name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
-    /// Of the class.
+    /// Group of the class shard that holds the stream.
     pub group: GroupId,
-    /// What the claim is deleted by, as a stream would be.
+    /// ID of the claim's row. A claim is deleted by ID, like a stream.
     pub row: StreamId,
-    /// What the class is shown.
+    /// Token to present to the class shard.
     pub ticket: Ticket,
 }
 
-/// Lets a class create one stream. None is given twice: it has the term of the owner above a count.
+/// Authorizes a class shard to create one stream. Tokens are unique: the high bits hold the owner's term and the low
+/// bits a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ticket(pub u64);
 
-/// A request for a stream has come to a group that does not have it. Nothing has happened.
+/// The reply of a group that does not hold the requested stream. The request had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Elsewhere {
-    /// A class has the name.
+    /// A storage class has claimed the name.
     Claimed(Claim),
-    /// Nobody has the name, and the stream that was to be created is of the class of which this is the first group.
+    /// The name is free, and the stream to create belongs to the class with this first group.
     Unclaimed(GroupId),
-    /// Said by a class: it has no such stream, and will create none for this ticket.
+    /// Returned by a class shard: the stream does not exist, and the shard will never create it for this token.
     Vacant,
 }
 
 impl Ticket {
-    /// The first of an owner.
+    /// Returns the first token that the owner of `term` issues.
     #[must_use]
     pub const fn first(term: u64) -> Self {
         Self(term << COUNT_BITS)
     }
 
-    /// Of the owner who gave it out.
+    /// Returns the term of the owner that issued this token.
     #[must_use]
     pub const fn term(self) -> u64 {
         self.0 >> COUNT_BITS
@@ -52,12 +55,13 @@ impl Ticket {
 }
 
 impl GroupId {
-    /// The first group of the class Express. Each shard of a class has one, with its number in the second byte.
+    /// First group of the Express class. Each shard of a class has one group, with the shard number in the second byte
+    /// of the ID.
     pub const EXPRESS: Self = Self(0x8000_0001);
-    /// The same of the class Standard.
+    /// First group of the Standard class.
     pub const STANDARD: Self = Self(0x8000_0002);
 
-    /// The first group of a class, unless the slots of its streams say which has them.
+    /// Returns the first group of `class`, or `None` for the native class, whose streams are placed by slot.
     #[must_use]
     pub const fn of_class(class: MeteredClass) -> Option<Self> {
         match class {
@@ -67,25 +71,26 @@ impl GroupId {
         }
     }
 
-    /// The group of which this is the [name](GroupId::class_name).
+    /// Returns the group with this [name](GroupId::class_name).
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let mut all = [Self::EXPRESS, Self::STANDARD].into_iter().flat_map(|first| first.shards(CLASS_SHARDS_MAX));
         all.find(|group| group.class_name() == Some(name))
     }
 
-    /// The groups of the first so many shards of its class.
+    /// Returns the groups of the first `count` shards of this group's class.
     pub fn shards(self, count: u8) -> impl Iterator<Item = Self> {
         (0..count).map(move |number| self.with_number(number))
     }
 
-    /// Shards that a class has to have for all of these groups to be among them.
+    /// Returns the number of shards that a class needs in order to include all of `groups`.
     #[must_use]
     pub fn shards_count(groups: impl IntoIterator<Item = Self>) -> u8 {
         groups.into_iter().filter_map(Self::class_shard).max().map_or(0, |last| last + 1)
     }
 
-    /// The one of so many that gets a new stream. From then on its claim says so.
+    /// Returns the group, out of `count` shards, on which to create a new stream. The stream's claim then records the
+    /// choice.
     #[must_use]
     pub fn for_slot(self, slot: Slot, count: u8) -> Self {
         self.with_number((slot.0 % u16::from(count)).to_le_bytes()[0])
@@ -95,7 +100,7 @@ impl GroupId {
         Self(self.0 & !0xff00 | (number as u32) << 8)
     }
 
-    /// Which shard of its class it is of, from 0 on.
+    /// Returns the zero-based shard number within the class, or `None` if this is not a class group.
     #[must_use]
     pub const fn class_shard(self) -> Option<u8> {
         let number = self.0.to_le_bytes()[1];
@@ -106,7 +111,7 @@ impl GroupId {
         }
     }
 
-    /// Its class.
+    /// Returns the storage class that this group serves.
     #[must_use]
     pub const fn class(self) -> MeteredClass {
         match self.with_number(0) {
@@ -116,14 +121,15 @@ impl GroupId {
         }
     }
 
-    /// What its shard is called, if it is the group of a class: as that, and from the second one on with its number. It is stored.
+    /// Returns the name of the class shard: the class name, with a numeric suffix from the second shard on. The name is
+    /// persisted. Returns `None` if this is not a class group.
     #[must_use]
     pub fn class_name(self) -> Option<&'static str> {
         let [express, standard] = NAMES[usize::from(self.class_shard()?)];
         Some(if self.class() == MeteredClass::Express { express } else { standard })
     }
 
-    /// Whether it is the group of a class.
+    /// Returns true if this is the group of a class shard.
     #[must_use]
     pub const fn is_of_class(self) -> bool {
         self.class_shard().is_some()
@@ -131,18 +137,19 @@ impl GroupId {
 }
 
 impl ResolvedStreamConfig {
-    /// What the row of a claim has for a configuration.
+    /// Returns the configuration that marks a row as a claim for `group`.
     ///
     /// # Panics
-    /// When the group is of no class.
+    ///
+    /// Panics if `group` is not a class group.
     #[must_use]
     pub fn of_claim(group: GroupId) -> Self {
-        let class = group.class_name().expect("only classes claim names");
+        let class = group.class_name().expect("only class groups claim names");
         let config = StreamConfig { storage_class: Some(format!("{CLAIM}{class}").into()), ..StreamConfig::default() };
         config.resolve(&StreamConfig::default())
     }
 
-    /// The group of the class, if this is of the row of a claim.
+    /// Returns the claiming class group if this is the configuration of a claim row.
     #[must_use]
     pub fn claimed_by(&self) -> Option<GroupId> {
         GroupId::named(self.storage_class.as_deref()?.strip_prefix(CLAIM)?)
@@ -160,10 +167,12 @@ const NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
     ["express-7", "standard-7"],
     ["express-8", "standard-8"],
 ];
-/// How the storage class of such a row begins. It is stored, and longer than any that a client may give.
+/// Prefix of the storage class of a claim row. It is persisted, and is longer than any storage class that a client may
+/// set.
 const CLAIM: &str = "none: this row has only the name of a stream that is kept by the class ";
 const _: () = assert!(CLAIM.len() > STORAGE_CLASS_BYTES_MAX);
-/// An owner gives out so many tickets in two years at 1,000 a second. What is left is for 256 rebuilds, each of which skips a million terms.
+/// Width of the counter in a create token. It lasts an owner two years at 1,000 tokens per second. The remaining bits
+/// allow for 256 rebuilds, each of which skips a million terms.
 const COUNT_BITS: u32 = 36;
 
 #[cfg(test)]

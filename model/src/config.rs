@@ -1,16 +1,16 @@
-//! Configurations of basins and streams (s2-wire.md 1.7-1.8).
+//! Basin and stream configuration.
 //!
-//! A [`StreamConfig`] says only what somebody set; [`StreamConfig::resolve`] fills in the rest once, when the
-//! stream is created, so that later changes of the basin do not touch it.
+//! A [`StreamConfig`] holds only the fields that a client set. [`StreamConfig::resolve`] fills in the rest once, at
+//! stream creation, so later changes to the basin's defaults do not affect the stream.
 
 use std::sync::Arc;
 
-/// How long records are kept.
+/// Retention policy of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetentionPolicy {
-    /// For this many seconds after they were written; never 0.
+    /// Keep records for this many seconds after they are written. Never 0.
     AgeSecs(u64),
-    /// Until trimmed.
+    /// Keep records until they are trimmed.
     Infinite,
 }
 
@@ -19,21 +19,21 @@ impl RetentionPolicy {
     pub const DEFAULT: Self = Self::AgeSecs(604_800);
 }
 
-/// Where a record's timestamp comes from (s2-wire.md 4.2).
+/// Source of record timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimestampingMode {
-    /// The client's if given, else the time of arrival.
+    /// Use the client's timestamp if present, and the arrival time otherwise.
     ClientPrefer,
-    /// The client's; a batch with a record without one is refused.
+    /// Use the client's timestamp, and reject a batch in which any record has none.
     ClientRequire,
-    /// The time of arrival, whatever the client says.
+    /// Always use the arrival time.
     Arrival,
 }
 
-/// Storage classes as they are metered. Any other name is served as, and counts as, the default.
+/// Storage classes for metering. Any other name is served and metered as the default class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum MeteredClass {
-    /// The default, `native`, and any name that is not one of the others.
+    /// The default class: `native`, or any unrecognized name.
     #[default]
     Native,
     /// `express`
@@ -43,7 +43,7 @@ pub enum MeteredClass {
 }
 
 impl MeteredClass {
-    /// Of a storage class by its name.
+    /// Returns the class with this name.
     #[must_use]
     pub fn named(name: &str) -> Self {
         match name {
@@ -63,38 +63,38 @@ pub enum Cipher {
     Aes256Gcm,
 }
 
-/// What was set for a stream or as a basin's default; `None` is "not set".
+/// Explicit settings of a stream, or a basin's defaults for new streams. `None` means not set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StreamConfig {
-    /// Any name is kept and echoed; unset means the location's default, `native`.
+    /// Storage class. Any name is stored and returned unchanged. If unset, the location's default, `native`, applies.
     pub storage_class: Option<Arc<str>>,
-    /// How long records are kept.
+    /// Retention policy.
     pub retention: Option<RetentionPolicy>,
-    /// Where timestamps come from.
+    /// Source of record timestamps.
     pub timestamping_mode: Option<TimestampingMode>,
-    /// Whether timestamps may lie in the future.
+    /// Allows timestamps in the future.
     pub timestamping_uncapped: Option<bool>,
-    /// Delete the stream when it is empty and was not written for this long; 0 is never.
+    /// Delete the stream once it is empty and has not been written for this many seconds. 0 disables deletion.
     pub delete_on_empty_min_age_secs: Option<u64>,
 }
 
-/// A stream's configuration with nothing left open.
+/// A stream's configuration with all defaults applied.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ResolvedStreamConfig {
-    /// As given; `None` is reported as null (s2-wire.md 1.7).
+    /// Storage class as the client set it. `None` is reported as null.
     pub storage_class: Option<Arc<str>>,
-    /// Seconds, or `None` for infinite.
+    /// Retention in seconds, or `None` for infinite retention.
     pub retention_age_secs: Option<u64>,
     /// 0 client-prefer, 1 client-require, 2 arrival: see [`ResolvedStreamConfig::timestamping_mode`].
     mode: u8,
-    /// Whether timestamps may lie in the future.
+    /// Allows timestamps in the future.
     pub timestamping_uncapped: bool,
-    /// 0 is never.
+    /// Idle time in seconds after which an empty stream is deleted. 0 disables deletion.
     pub delete_on_empty_min_age_secs: u64,
 }
 
 impl ResolvedStreamConfig {
-    /// Where timestamps come from.
+    /// Returns the source of record timestamps.
     #[must_use]
     pub const fn timestamping_mode(&self) -> TimestampingMode {
         match self.mode {
@@ -104,7 +104,7 @@ impl ResolvedStreamConfig {
         }
     }
 
-    /// The same as a configuration in which everything is set.
+    /// Converts to a [`StreamConfig`] with every field set explicitly.
     #[must_use]
     pub fn to_config(&self) -> StreamConfig {
         StreamConfig {
@@ -124,13 +124,13 @@ impl Default for ResolvedStreamConfig {
 }
 
 impl StreamConfig {
-    /// This, unless nothing is set in it: then a basin has no defaults.
+    /// Returns `None` if no field is set, which for a basin means that it has no defaults.
     #[must_use]
     pub fn if_any(self) -> Option<Self> {
         (self != Self::default()).then_some(self)
     }
 
-    /// This over `defaults` over the system's defaults.
+    /// Fills unset fields from `defaults`, and then from the system defaults.
     #[must_use]
     pub fn resolve(&self, defaults: &Self) -> ResolvedStreamConfig {
         let both = self.over(defaults);
@@ -150,7 +150,7 @@ impl StreamConfig {
         }
     }
 
-    /// This, and where it says nothing, `defaults`.
+    /// Returns this configuration with unset fields taken from `defaults`.
     #[must_use]
     pub fn over(&self, defaults: &Self) -> Self {
         Self {
@@ -166,7 +166,7 @@ impl StreamConfig {
 /// One field of a PATCH: absent keeps, null clears, a value sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Patch<T> {
-    /// The field was not mentioned.
+    /// The field was absent.
     #[default]
     Keep,
     /// The field was `null`.
@@ -176,7 +176,7 @@ pub enum Patch<T> {
 }
 
 impl<T> Patch<T> {
-    /// Applies this to a field.
+    /// Applies the patch to `field`.
     pub fn apply(self, field: &mut Option<T>) {
         match self {
             Self::Keep => {}
@@ -191,7 +191,7 @@ impl<T> Patch<T> {
 pub struct StreamReconfiguration {
     /// See [`StreamConfig::storage_class`].
     pub storage_class: Patch<Arc<str>>,
-    /// Replaced whole.
+    /// See [`StreamConfig::retention`]. The policy is replaced as a whole.
     pub retention: Patch<RetentionPolicy>,
     /// See [`StreamConfig::timestamping_mode`].
     pub timestamping_mode: Patch<TimestampingMode>,
@@ -202,14 +202,15 @@ pub struct StreamReconfiguration {
 }
 
 impl StreamReconfiguration {
-    /// What comes of a stream's configuration. What is cleared is again as `defaults` say; all else stays, whatever they say by now.
+    /// Returns a stream's configuration after this patch. Cleared fields revert to `defaults`. Other fields keep their
+    /// values even if the defaults have changed.
     #[must_use]
     pub fn of_stream(self, config: &ResolvedStreamConfig, defaults: &StreamConfig) -> ResolvedStreamConfig {
         let keeps_class = self.storage_class == Patch::Keep;
         let mut changed = config.to_config();
         self.apply(&mut changed);
         let resolved = changed.resolve(defaults);
-        // It alone may be unset in a stream.
+        // The storage class is the only field that can stay unset in a resolved configuration.
         if keeps_class {
             ResolvedStreamConfig { storage_class: config.storage_class.clone(), ..resolved }
         } else {
@@ -217,7 +218,7 @@ impl StreamReconfiguration {
         }
     }
 
-    /// Applies this to what was set before.
+    /// Applies the patch to `config`.
     pub fn apply(self, config: &mut StreamConfig) {
         self.storage_class.apply(&mut config.storage_class);
         self.retention.apply(&mut config.retention);
@@ -230,7 +231,7 @@ impl StreamReconfiguration {
 /// A basin's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BasinConfig {
-    /// For streams created in it; `None` when nothing was set.
+    /// Defaults for new streams, or `None` if no default is set.
     pub default_stream_config: Option<StreamConfig>,
     /// Copied to streams when they are created.
     pub stream_cipher: Option<Cipher>,
@@ -243,18 +244,18 @@ pub struct BasinConfig {
 /// A PATCH of a basin's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BasinReconfiguration {
-    /// Merged into the default, or clears it.
+    /// Patch for the stream defaults. A value is merged into the existing defaults.
     pub default_stream_config: Patch<StreamReconfiguration>,
-    /// Only for streams created afterwards.
+    /// New cipher. It applies only to streams created afterwards.
     pub stream_cipher: Patch<Cipher>,
-    /// `None` keeps.
+    /// New value, or `None` to keep the current one.
     pub create_stream_on_append: Option<bool>,
-    /// `None` keeps.
+    /// New value, or `None` to keep the current one.
     pub create_stream_on_read: Option<bool>,
 }
 
 impl BasinReconfiguration {
-    /// Applies this to what was set before.
+    /// Applies the patch to `config`.
     pub fn apply(self, config: &mut BasinConfig) {
         match self.default_stream_config {
             Patch::Keep => {}

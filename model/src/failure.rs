@@ -1,4 +1,4 @@
-//! Failures, told apart by what the caller must do (architecture.md 9).
+//! Request errors, classified by what the caller must do next.
 
 use std::fmt;
 
@@ -8,20 +8,22 @@ use crate::name::{BasinName, FencingToken, StreamName};
 use crate::position::Position;
 use crate::token::TokenId;
 
-/// Why a request has no answer of the kind it asked for.
+/// The error type of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The request is wrong or its condition failed: the same again fails again.
+    /// The request is invalid or its precondition failed. An identical retry fails again.
     Rejected(Rejected),
-    /// Not now; the outcome says whether it may have happened.
+    /// A transient failure. [`Unavailable::outcome`] reports whether the request may have taken effect.
     Unavailable(Unavailable),
-    /// What we stored is damaged. The text names what, for the log; clients see an unavailable storage.
+    /// Stored data is corrupt. The text identifies the data for the server log; clients see a storage error.
     Corrupt(String),
-    /// Another group has to be asked, and nothing has happened. Clients see it only where that group is not to be had.
+    /// The request had no effect and must be sent to another group. Clients see this only if that group is not
+    /// configured.
     Elsewhere(Elsewhere),
 }
 
-/// A request that is wrong, or whose condition failed. Each has one code and status (s2-wire.md 1.9).
+/// An invalid request or a failed precondition. Each variant maps to one error code and HTTP status; see
+/// docs/reference/errors.md.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rejected {
     /// 404 `basin_not_found`.
@@ -40,22 +42,22 @@ pub enum Rejected {
     TokenNotFound(TokenId),
     /// 409 `resource_already_exists`.
     TokenExists(TokenId),
-    /// 403 `quota_exhausted`: as many access tokens exist as may.
+    /// 403 `quota_exhausted`: the limit on access tokens is reached.
     TooManyTokens,
-    /// 403 `quota_exhausted`: as many basins exist as may, with those that are being deleted.
+    /// 403 `quota_exhausted`: the limit on basins is reached. Basins that are being deleted count.
     TooManyBasins {
-        /// How many may.
+        /// The configured limit.
         basins_max: usize,
     },
-    /// 403 `quota_exhausted`: as many streams exist as there is memory set aside for.
+    /// 403 `quota_exhausted`: the memory reserved for streams is used up.
     TooManyStreams,
-    /// 401 `authn`: the access token that asked was revoked or has expired since.
+    /// 401 `authn`: the request's access token was revoked or expired after authentication.
     TokenEnded,
-    /// 422 `invalid`: without this access token nobody could administer the server.
+    /// 422 `invalid`: this is the last access token that can administer the server.
     LastAdministrator(TokenId),
-    /// 412 with the token in force.
+    /// 412, with the stream's current fencing token.
     FencingTokenMismatch(FencingToken),
-    /// 412 with the number the next record gets.
+    /// 412, with the next sequence number.
     SeqNumMismatch(u64),
     /// 416 with the tail.
     Unwritten(Position),
@@ -63,49 +65,51 @@ pub enum Rejected {
     Invalid(String),
 }
 
-/// Whether a request that was not answered as asked may have taken effect.
+/// Indicates whether a failed request may have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It certainly did not, and will not: the client may try again blindly.
+    /// The request did not and will not take effect, so a retry is safe.
     NotApplied,
-    /// It may have, or may yet.
+    /// The request may have taken effect, or may still do so.
     Unknown,
 }
 
-/// A request that cannot be served now.
+/// A transient failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unavailable {
-    /// A bounded queue is full: 429 `rate_limited`, not applied. Try again after about this many milliseconds.
+    /// A bounded queue is full: 429 `rate_limited`, not applied.
     Busy {
-        /// For the `retry-after-ms` header.
+        /// Suggested delay in milliseconds, for the `retry-after-ms` header.
         retry_after_ms: u32,
     },
-    /// The log has no room: trim, delete, or give it more. 502 `hot_server`, not applied, retryable.
+    /// The log is full until streams are trimmed or deleted, or the log is enlarged: 502 `hot_server`, not applied,
+    /// retryable.
     LogFull,
-    /// The log has no room until the tier has taken some of it. 502 `hot_server`, not applied, retryable.
+    /// The log is full until more of it is uploaded to the tier: 502 `hot_server`, not applied, retryable.
     TierBehind,
-    /// What is to be read is in the tier, which does not answer. 502 `hot_server`, retryable.
+    /// The records are in the tier, which is unreachable: 502 `hot_server`, retryable.
     TierAway,
-    /// This node does not hear from the others which access tokens were revoked. 502 `hot_server`, not applied, retryable.
+    /// This node is cut off from its peers and may have missed token revocations: 502 `hot_server`, not applied,
+    /// retryable.
     Behind,
     /// The server is stopping: 503 `server_draining`, not applied.
     Draining,
-    /// The log failed with the request under way: 500 `storage`, outcome unknown.
+    /// The log failed while the request was in flight: 500 `storage`, outcome unknown.
     Storage,
     /// An earlier input of the same session failed, so this one was dropped: not applied.
     SessionPoisoned,
     /// Two requests raced to create the same name: 409 `transaction_conflict`, not applied.
     Conflict,
-    /// Nobody leads what it is for, or another node does by now: 502 `hot_server`, not applied, retryable.
+    /// The group has no leader, or leadership moved to another node: 502 `hot_server`, not applied, retryable.
     NotLeading,
-    /// It waited for the tier, which has not taken it in time: 503 `unavailable`, outcome unknown.
+    /// A write-through to the tier timed out: 503 `unavailable`, outcome unknown.
     TierLate,
-    /// Another node has it, and was not heard of again: 503 `unavailable`, outcome unknown.
+    /// The request was forwarded to a node that never responded: 503 `unavailable`, outcome unknown.
     Unheard,
 }
 
 impl Unavailable {
-    /// Whether the request may have taken effect.
+    /// Returns whether the request may have taken effect.
     #[must_use]
     pub const fn outcome(&self) -> Outcome {
         match self {
@@ -146,10 +150,10 @@ impl fmt::Display for Failure {
         match self {
             Self::Rejected(rejected) => rejected.fmt(f),
             Self::Unavailable(unavailable) => unavailable.fmt(f),
-            Self::Corrupt(_) => f.write_str("stored data is damaged; the server's log names it"),
+            Self::Corrupt(_) => f.write_str("stored data is corrupt; see the server log for details"),
             Self::Elsewhere(_) => f.write_str(
-                "the stream is of a storage class that a server has no buckets for, or in a shard of it that it lacks: start all with the `tier`, \
-                 `tier-express` and `class-shards` that they had",
+                "the stream's storage class or class shard is not configured on this server; start every node \
+                 with its previous `tier`, `tier-express` and `class-shards` settings",
             ),
         }
     }
@@ -169,25 +173,25 @@ impl fmt::Display for Rejected {
             Self::TokenNotFound(id) => write!(f, "access token `{id}` not found"),
             Self::TokenExists(id) => write!(f, "access token `{id}` already exists"),
             Self::TooManyTokens => {
-                write!(f, "there are {TOKENS_MAX} access tokens, as many as may be: revoke some that nobody needs")
+                write!(f, "limit of {TOKENS_MAX} access tokens reached; revoke unused tokens")
             }
             Self::TooManyBasins { basins_max } => write!(
                 f,
-                "no more than {basins_max} basins may be made: delete some that nobody needs (one that is being deleted counts \
-                 until it is gone), or raise `basins-max` in the server's settings"
+                "limit of {basins_max} basins reached (including basins that are being deleted); delete unused \
+                 basins or raise the `basins-max` setting"
             ),
             Self::TooManyStreams => f.write_str(
-                "as many streams exist as `streams-max` permits: delete some that nobody needs, or raise it in the server's settings",
+                "stream limit reached; delete unused streams or raise the `streams-max` setting",
             ),
-            Self::TokenEnded => f.write_str("the access token was revoked, or has expired: use another"),
+            Self::TokenEnded => f.write_str("the access token was revoked or has expired; use another token"),
             Self::LastAdministrator(id) => write!(
                 f,
-                "access token `{id}` is the last that may do everything: issue another such token first, or start the \
-                 server with a root token in its settings"
+                "access token `{id}` is the last token with full permissions; issue another one first, or \
+                 configure a root token in the server settings"
             ),
-            Self::FencingTokenMismatch(token) => write!(f, "fencing token mismatch, the stream's token is `{token}`"),
-            Self::SeqNumMismatch(next) => write!(f, "sequence number mismatch, the next record gets {next}"),
-            Self::Unwritten(tail) => write!(f, "nothing to read at or beyond the tail, {}", tail.seq_num),
+            Self::FencingTokenMismatch(token) => write!(f, "fencing token mismatch: the stream's token is `{token}`"),
+            Self::SeqNumMismatch(next) => write!(f, "sequence number mismatch: the next sequence number is {next}"),
+            Self::Unwritten(tail) => write!(f, "cannot read at or beyond the tail (sequence number {})", tail.seq_num),
             Self::Invalid(why) => f.write_str(why),
         }
     }
@@ -196,33 +200,36 @@ impl fmt::Display for Rejected {
 impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Busy { .. } => "too many requests in flight, try again shortly",
+            Self::Busy { .. } => "too many requests in flight; retry shortly",
             Self::LogFull => {
-                "the log is full: trim or delete streams, or give the server more log space; reads still work"
+                "the log is full; trim or delete streams, or give the server more log space (reads are not \
+                 affected)"
             }
             Self::TierBehind => {
-                "the log is full of records that the tier has not taken yet, try again shortly; if it lasts, the server's \
-                 log says why the tier takes none"
+                "the log is full of records awaiting upload to the tier; retry shortly, and check the server \
+                 log for upload errors if this persists"
             }
             Self::TierAway => {
-                "these records are in the tier, which does not answer just now, try again shortly; if it lasts, the server's log says \
-                 why"
+                "the records are in the tier, which is unreachable; retry shortly, and check the server log if \
+                 this persists"
             }
             Self::Behind => {
-                "this node does not hear from the others which access tokens were revoked: try again, or use another node"
+                "this node cannot reach its peers to check for revoked access tokens; retry, or use another node"
             }
             Self::Draining => "the server is draining, connect again",
-            Self::Storage => "the log failed while the request was under way, it may or may not have been applied",
+            Self::Storage => "the log failed while the request was in flight; the request may or may not have been applied",
             Self::SessionPoisoned => "an earlier input of the session failed",
             Self::Conflict => "transaction conflict occurred",
             Self::NotLeading => {
-                "no node leads this part of the data just now: try again. A new leader is elected within a second if most nodes are up"
+                "the Raft group for this request has no leader; retry (an election takes less than a second if \
+                 a majority of nodes is up)"
             }
             Self::TierLate => {
-                "the tier has not taken the request's records in time: they may or may not be kept; the server's log says why it takes none"
+                "timed out uploading the records to the tier; the request may or may not have been applied (see \
+                 the server log for upload errors)"
             }
             Self::Unheard => {
-                "the node that has the data was not heard of again: the request may or may not have been applied"
+                "lost contact with the leader node; the request may or may not have been applied"
             }
         })
     }

@@ -1,4 +1,6 @@
-//! A batch as one node hands it to another: its bytes, and where in them the records are. Whoever gets it proves its limits again.
+//! Representation of a batch that is forwarded between nodes: the raw bytes and the byte ranges of each record.
+//!
+//! The receiving node validates all limits again.
 
 use bytes::Bytes;
 
@@ -6,21 +8,21 @@ use crate::config::Cipher;
 use crate::fields::sealed_metered_bytes;
 use crate::record::{Batch, BatchBuilder, InvalidBatch, Span};
 
-/// Where the parts of one record are in the bytes of its batch: start and length.
+/// Location of one record within its batch. Ranges are (start, length) in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
-    /// What the client gave.
+    /// Timestamp supplied by the client, if any.
     pub timestamp: Option<u64>,
-    /// Its headers, as fields of Protobuf.
+    /// Range of the headers, encoded as protobuf fields.
     pub headers: (u32, u32),
-    /// Its body; or all of it, when it is sealed.
+    /// Range of the body, or of the whole record if it is encrypted.
     pub body: (u32, u32),
-    /// Whether it is sealed.
+    /// True if the record is encrypted.
     pub is_sealed: bool,
 }
 
 impl Batch {
-    /// All records, in order.
+    /// Returns the location of each record, in order.
     pub fn parts(&self) -> impl ExactSizeIterator<Item = Part> + '_ {
         self.records.iter().map(|record| Part {
             timestamp: record.timestamp,
@@ -30,30 +32,31 @@ impl Batch {
         })
     }
 
-    /// The bytes that they lie in.
+    /// Returns the buffer that the record locations refer to.
     #[must_use]
     pub const fn raw(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The batch that has these.
+    /// Rebuilds and validates a forwarded batch.
     ///
     /// # Errors
-    /// When no client could have made it, nor [`crate::sealed::seal`].
+    ///
+    /// Fails if neither a client nor [`crate::sealed::encrypt`] could have produced the batch.
     pub fn of_parts(bytes: Bytes, cipher: Option<Cipher>, parts: &[Part]) -> Result<Self, InvalidBatch> {
         let invalid = |why: &str| InvalidBatch(why.to_owned());
         let len = bytes.len();
         let span = |(start, len_of): (u32, u32)| {
             let end = (start as usize).checked_add(len_of as usize);
-            end.filter(|end| *end <= len).ok_or_else(|| invalid("a record lies outside of its batch"))?;
-            Span::new(start as usize, len_of as usize).ok_or_else(|| invalid("a batch is a few MiB"))
+            end.filter(|end| *end <= len).ok_or_else(|| invalid("record extends beyond the end of its batch"))?;
+            Span::new(start as usize, len_of as usize).ok_or_else(|| invalid("record offset does not fit in 32 bits"))
         };
         let mut builder = BatchBuilder::new(bytes.clone());
         for part in parts {
             let body = span(part.body)?;
             if part.is_sealed {
                 let metered_bytes = sealed_metered_bytes(body.of(&bytes)).filter(|_| cipher.is_some());
-                let metered_bytes = metered_bytes.ok_or_else(|| invalid("a record is sealed, and nobody says how"))?;
+                let metered_bytes = metered_bytes.ok_or_else(|| invalid("encrypted record is truncated, or its batch has no cipher"))?;
                 builder.push_sealed(part.timestamp, body, metered_bytes)?;
             } else {
                 builder.push(part.timestamp, span(part.headers)?, body)?;
@@ -61,7 +64,7 @@ impl Batch {
         }
         let mut batch = builder.finish()?;
         if cipher.is_some() && batch.records.iter().any(|record| !record.is_sealed && !record.is_command) {
-            return Err(invalid("a record is clear among sealed ones"));
+            return Err(invalid("encrypted batch contains a plaintext record"));
         }
         batch.cipher = cipher;
         Ok(batch)
@@ -73,7 +76,7 @@ mod tests {
     use super::*;
     use crate::sealed::seal;
 
-    /// A clear record with a header, and a command.
+    /// Returns a batch of one plaintext record with a header, and one command.
     fn batch() -> Batch {
         let bytes = b"\x12\x06\x0a\x01n\x12\x01vbody\x12\x06\x12\x04trim\0\0\0\0\0\0\0\x07";
         let mut builder = BatchBuilder::new(Bytes::from_static(bytes));
@@ -94,7 +97,7 @@ mod tests {
             out.extend(clear.iter().map(|byte| !byte));
             Ok::<_, ()>(())
         };
-        let sealed = seal(&clear, Cipher::Aegis256, 0, envelope).expect("it never fails");
+        let sealed = seal(&clear, Cipher::Aegis256, 0, envelope).expect("the test cipher never fails");
         for batch in [clear, sealed] {
             let parts: Vec<_> = batch.parts().collect();
             assert_eq!(again(&batch, &parts), Ok(batch));
@@ -104,7 +107,7 @@ mod tests {
     #[test]
     fn what_nobody_could_have_made_is_refused() {
         let clear = batch();
-        let [record, command] = clear.parts().collect::<Vec<_>>()[..] else { panic!("two") };
+        let [record, command] = clear.parts().collect::<Vec<_>>()[..] else { panic!("expected two records") };
         for parts in [
             vec![],
             vec![Part { body: (8, 30), ..record }],
@@ -115,6 +118,6 @@ mod tests {
             assert!(again(&clear, &parts).is_err(), "{parts:?}");
         }
         let other = Batch { cipher: Some(Cipher::Aegis256), ..clear };
-        assert!(again(&other, &[record]).is_err(), "a clear record in a sealed batch");
+        assert!(again(&other, &[record]).is_err(), "a plaintext record in an encrypted batch");
     }
 }

@@ -1,4 +1,4 @@
-//! Streams and basins as others see them: committed state.
+//! Committed state of basins and streams, as exposed outside the engine.
 
 use std::sync::Arc;
 
@@ -6,41 +6,41 @@ use crate::config::{BasinConfig, Cipher};
 use crate::name::{BasinName, StreamName};
 use crate::placement::{BasinId, GroupId};
 
-/// A basin as everyone may see it: committed state.
+/// Committed state of a basin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinInfo {
-    /// Its incarnation.
+    /// ID of this incarnation of the basin.
     pub id: BasinId,
-    /// Its name.
+    /// Basin name.
     pub name: BasinName,
-    /// Its configuration.
+    /// Basin configuration.
     pub config: BasinConfig,
-    /// Milliseconds since the Unix epoch.
+    /// Creation time in Unix milliseconds.
     pub created_at_ms: u64,
-    /// Set while it is being deleted.
+    /// Time of the delete request in Unix milliseconds. Set while deletion is in progress.
     pub deleted_at_ms: Option<u64>,
 }
 
-/// A change of the committed set of basins. Whoever learns of a later reply has seen it.
+/// A change to the committed set of basins. It is visible to any code that observes a later reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BasinChange {
-    /// New or changed.
+    /// The basin was created or changed.
     Put(Arc<BasinInfo>),
-    /// Gone; the name is free.
+    /// The basin was removed, and its name is free.
     Removed(BasinName),
 }
 
-/// A stream as listings show it.
+/// A stream in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamInfo {
-    /// Its name.
+    /// Stream name.
     pub name: StreamName,
-    /// Milliseconds since the Unix epoch.
+    /// Creation time in Unix milliseconds.
     pub created_at_ms: u64,
-    /// Set while it is being deleted.
+    /// Time of the delete request in Unix milliseconds. Set while deletion is in progress.
     pub deleted_at_ms: Option<u64>,
-    /// Fixed at creation.
+    /// Cipher of the stream, fixed at creation.
     pub cipher: Option<Cipher>,
-    /// It is only the claim of a name: the group of this class knows whether there is such a stream.
+    /// Set if this entry is only a name claim. The given class group determines whether the stream exists.
     pub claimed_by: Option<GroupId>,
 }

@@ -1,14 +1,14 @@
-//! Leases on streams: who holds one, and for how long it may be asked for.
+//! Value types for stream leases: holder, duration and status.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// What whoever holds a lease calls itself: 1 to 64 bytes without control characters.
+/// The name that a lease holder chooses for itself: 1 to 64 bytes without control characters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseHolder(Box<str>);
 
 impl LeaseHolder {
-    /// Its text.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -22,17 +22,17 @@ impl TryFrom<&str> for LeaseHolder {
         if (1..=HOLDER_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control) {
             Ok(Self(text.into()))
         } else {
-            Err(InvalidLease("a lease's holder must be 1 to 64 bytes of text without control characters"))
+            Err(InvalidLease("lease holder must be 1 to 64 bytes of text without control characters"))
         }
     }
 }
 
-/// How long a lease holds without being renewed, in milliseconds: a second to an hour.
+/// Time for which a lease stays valid without renewal, in milliseconds. Ranges from one second to one hour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseDuration(u32);
 
 impl LeaseDuration {
-    /// Milliseconds.
+    /// Returns the duration in milliseconds.
     #[must_use]
     pub const fn as_ms(self) -> u32 {
         self.0
@@ -43,7 +43,7 @@ impl TryFrom<u64> for LeaseDuration {
     type Error = InvalidLease;
 
     fn try_from(ms: u64) -> Result<Self, InvalidLease> {
-        let error = InvalidLease("a lease's duration must be 1000 to 3600000 ms");
+        let error = InvalidLease("lease duration must be between 1000 and 3600000 ms");
         if !DURATION_MS.contains(&ms) {
             return Err(error);
         }
@@ -51,20 +51,20 @@ impl TryFrom<u64> for LeaseDuration {
     }
 }
 
-/// Who holds a stream's lease. The token is not told.
+/// Status of a stream's lease. It does not reveal the fencing token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Who.
+    /// Current holder.
     pub holder: LeaseHolder,
-    /// How long it holds without being renewed.
+    /// Time for which the lease stays valid without renewal.
     pub duration: LeaseDuration,
-    /// How often the stream's lease was given, this time included.
+    /// Number of times that a lease on this stream has been granted, including this grant.
     pub generation: u64,
-    /// It runs out after this many milliseconds.
+    /// Time until the lease expires, in milliseconds.
     pub expires_in_ms: u64,
 }
 
-/// What is wrong with a request for a lease.
+/// The reason why a lease request is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidLease(&'static str);
 

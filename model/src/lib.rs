@@ -1,7 +1,7 @@
-//! The words of Millrace: names, positions, records, limits, configurations and failures.
+//! Core value types of Millrace: names, positions, records, limits, configuration and errors.
 //!
-//! Everything here is a plain value: no IO, no clock, no randomness. A value of one of these types is the
-//! proof that its rule was checked (`StreamName` is a valid stream name; `Batch` is an acceptable batch).
+//! This crate uses no I/O, clock or randomness. Its types are validated on construction, so a `StreamName` is always a
+//! valid stream name and a `Batch` is always within the limits.
 
 pub mod claim;
 pub mod config;

@@ -1,36 +1,37 @@
-//! The limits of the S2 API (s2-wire.md 1.3, 1.6, 1.10, 2.2, 4.1), in one place.
+//! Limits of the S2 API. See docs/reference/s2-compatibility.md.
 
-/// Most records in one batch.
+/// Maximum number of records in a batch.
 pub const BATCH_RECORDS_MAX: usize = 1000;
-/// Most metered bytes in one batch: 1 MiB.
+/// Maximum metered size of a batch: 1 MiB.
 pub const BATCH_METERED_BYTES_MAX: u64 = 1 << 20;
-/// Most metered bytes in one record: 1 MiB.
+/// Maximum metered size of a record: 1 MiB.
 pub const RECORD_METERED_BYTES_MAX: u64 = 1 << 20;
-/// Most bytes of one encoded record or batch that an s2s frame can carry, its flag byte set aside: 2 MiB - 1.
+/// Maximum payload of an s2s frame, excluding its flag byte: 2 MiB - 1.
 pub const FRAME_PAYLOAD_BYTES_MAX: usize = (2 << 20) - 1;
-/// Most bytes of one encoded `SequencedRecord`. It leaves room in an s2s frame for the tail beside it.
+/// Maximum size of an encoded `SequencedRecord`, in bytes. It leaves space for the tail in the same s2s frame.
 ///
-/// The metered size counts 2 bytes for a header whose encoding needs more, so a record of very many tiny
-/// headers reaches this limit before the metered one.
+/// The metered size counts 2 bytes of overhead per header, but the encoding needs more. A record with very many tiny
+/// headers therefore reaches this limit before the metered one.
 pub const RECORD_STORED_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX - 64;
-/// Most bytes of a fencing token.
+/// Maximum length of a fencing token, in bytes.
 pub const FENCING_TOKEN_BYTES_MAX: usize = 36;
-/// Most bytes of a request token.
+/// Maximum length of a request token, in bytes.
 pub const REQUEST_TOKEN_BYTES_MAX: usize = 36;
-/// Shortest and longest basin name, in bytes.
+/// Allowed length of a basin name, in bytes.
 pub const BASIN_NAME_BYTES: std::ops::RangeInclusive<usize> = 8..=48;
-/// Longest stream name, in bytes.
+/// Maximum length of a stream name, in bytes.
 pub const STREAM_NAME_BYTES_MAX: usize = 512;
-/// Longest id of an access token, in bytes.
+/// Maximum length of an access token ID, in bytes.
 pub const TOKEN_ID_BYTES_MAX: usize = 96;
-/// Longest name of a location, in bytes.
+/// Maximum length of a location name, in bytes.
 pub const LOCATION_BYTES_MAX: usize = 64;
-/// Longest storage class, in bytes. The API sets no bound; every configuration is kept in memory, so we do. Longer ones are a
-/// 422 `invalid`.
+/// Maximum length of a storage class name, in bytes. S2 sets no limit, but Millrace keeps every configuration in
+/// memory. Longer names are rejected with 422 `invalid`.
 pub const STORAGE_CLASS_BYTES_MAX: usize = 64;
-/// Most access tokens that exist at once. One more is refused with 403 `quota_exhausted`, unless one of them has expired.
+/// Maximum number of access tokens. Issuing another fails with 403 `quota_exhausted` unless an existing token has
+/// expired.
 pub const TOKENS_MAX: usize = 10_000;
-/// Most items of one page of a listing; also what `0` and anything above mean.
+/// Maximum number of items in one page of a listing. A requested limit of `0` or above the maximum selects this value.
 pub const LIST_ITEMS_MAX: usize = 1000;
-/// Longest wait of a unary read, in seconds.
+/// Maximum wait of a unary read, in seconds.
 pub const UNARY_WAIT_SECS_MAX: u32 = 60;

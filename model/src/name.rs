@@ -1,11 +1,11 @@
-//! Names and tokens that clients choose (s2-wire.md 1.12).
+//! Validated names and fencing tokens supplied by clients.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::limits::{BASIN_NAME_BYTES, FENCING_TOKEN_BYTES_MAX, STREAM_NAME_BYTES_MAX, TOKEN_ID_BYTES_MAX};
 
-/// Why a name was refused; the text is what the client sees.
+/// The reason why a name is invalid. The text is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidName(pub &'static str);
 
@@ -20,7 +20,7 @@ impl std::error::Error for InvalidName {}
 macro_rules! shown_as_text {
     ($name:ident) => {
         impl $name {
-            /// The name as given.
+            /// Returns the value as a string.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
@@ -53,7 +53,7 @@ macro_rules! shown_as_text {
     };
 }
 
-/// 8-48 bytes of `[a-z0-9-]` that start and end with a letter or digit.
+/// A basin name: 8 to 48 bytes of `[a-z0-9-]`, starting and ending with a letter or digit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BasinName(Arc<str>);
 shown_as_text!(BasinName);
@@ -81,7 +81,7 @@ const fn is_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
-/// 1-512 bytes of UTF-8 without NUL, and neither `.` nor `..`.
+/// A stream name: 1 to 512 bytes of UTF-8 without NUL, and neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamName(Arc<str>);
 shown_as_text!(StreamName);
@@ -106,22 +106,23 @@ impl TryFrom<&str> for StreamName {
     }
 }
 
-/// The beginning of a name, for listings: may be empty, need not be a whole name (s2-wire.md 1.3).
+/// A name prefix for listings. It may be empty and need not be a valid name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamePrefix(Arc<str>);
 shown_as_text!(NamePrefix);
 
 impl NamePrefix {
-    /// The prefix of every name.
+    /// Returns the empty prefix, which matches every name.
     #[must_use]
     pub fn empty() -> Self {
         Self("".into())
     }
 
-    /// A prefix of basin names: at most 48 bytes, may end with a hyphen.
+    /// Validates a basin name prefix: at most 48 bytes, and a trailing hyphen is allowed.
     ///
     /// # Errors
-    /// When no basin name could begin so.
+    ///
+    /// Fails if no basin name can start with `prefix`.
     pub fn of_basin(prefix: &str) -> Result<Self, InvalidName> {
         if prefix.len() > *BASIN_NAME_BYTES.end() {
             return Err(InvalidName("basin name prefix must not exceed 48 bytes in length"));
@@ -136,10 +137,11 @@ impl NamePrefix {
         Ok(Self(prefix.into()))
     }
 
-    /// A prefix of ids of access tokens: at most 96 bytes, no NUL.
+    /// Validates an access token ID prefix: at most 96 bytes, without NUL.
     ///
     /// # Errors
-    /// When no id could begin so.
+    ///
+    /// Fails if no token ID can start with `prefix`.
     pub fn of_token(prefix: &str) -> Result<Self, InvalidName> {
         if prefix.len() > TOKEN_ID_BYTES_MAX {
             return Err(InvalidName("access token ID prefix must not exceed 96 bytes in length"));
@@ -150,10 +152,11 @@ impl NamePrefix {
         Ok(Self(prefix.into()))
     }
 
-    /// A prefix of stream names: at most 512 bytes, no NUL.
+    /// Validates a stream name prefix: at most 512 bytes, without NUL.
     ///
     /// # Errors
-    /// When no stream name could begin so.
+    ///
+    /// Fails if no stream name can start with `prefix`.
     pub fn of_stream(prefix: &str) -> Result<Self, InvalidName> {
         if prefix.len() > STREAM_NAME_BYTES_MAX {
             return Err(InvalidName("stream name prefix must not exceed 512 bytes in length"));
@@ -165,13 +168,13 @@ impl NamePrefix {
     }
 }
 
-/// 0-36 bytes of UTF-8 that guard a stream; the empty token is the one a new stream has (s2-wire.md 4.3-4.4).
+/// A fencing token: 0 to 36 bytes of UTF-8. A new stream has the empty token.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FencingToken(Arc<str>);
 shown_as_text!(FencingToken);
 
 impl FencingToken {
-    /// The token of a stream that was never fenced.
+    /// Returns the token of a stream that has never been fenced.
     #[must_use]
     pub fn empty() -> Self {
         Self("".into())

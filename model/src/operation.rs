@@ -1,9 +1,9 @@
-//! The operations that access tokens permit, one by one and in groups (s2-wire.md 1.13).
+//! Operations that an access token can permit, individually or in groups.
 
-/// What a request does. The numbers are those of the protocol; they are stored.
+/// An API operation. The discriminants are defined by the S2 protocol and are persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
-#[allow(missing_docs, reason = "each is what its name says")]
+#[allow(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum Operation {
     ListBasins = 1,
     CreateBasin = 2,
@@ -32,7 +32,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// All of them, in order of their numbers.
+    /// All operations, in numeric order.
     pub const ALL: [Self; 24] = [
         Self::ListBasins,
         Self::CreateBasin,
@@ -60,7 +60,7 @@ impl Operation {
         Self::SetDefaultLocation,
     ];
 
-    /// As it stands in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -91,7 +91,7 @@ impl Operation {
         }
     }
 
-    /// The operation of this name.
+    /// Returns the operation with this JSON name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|op| op.as_str() == name)
@@ -107,10 +107,10 @@ impl Operation {
 pub struct Operations(u32);
 
 impl Operations {
-    /// None.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// These.
+    /// Returns the set of the given operations.
     #[must_use]
     pub const fn of(operations: &[Operation]) -> Self {
         let mut bits = 0;
@@ -122,65 +122,65 @@ impl Operations {
         Self(bits)
     }
 
-    /// The set as a number, for storage.
+    /// Returns the bit mask, for storage.
     #[must_use]
     pub const fn bits(self) -> u32 {
         self.0
     }
 
-    /// The set of a number; `None` when it has a bit that stands for nothing.
+    /// Decodes a bit mask. Returns `None` if an unknown bit is set.
     #[must_use]
     pub const fn from_bits(bits: u32) -> Option<Self> {
         if bits & !Self::of(&Operation::ALL).0 == 0 { Some(Self(bits)) } else { None }
     }
 
-    /// Whether the operation is in it.
+    /// Returns true if the set contains `operation`.
     #[must_use]
     pub const fn has(self, operation: Operation) -> bool {
         self.0 & operation.bit() != 0
     }
 
-    /// Whether all of `others` are in it.
+    /// Returns true if the set contains all of `others`.
     #[must_use]
     pub const fn has_all(self, others: Self) -> bool {
         others.0 & !self.0 == 0
     }
 
-    /// Those of both.
+    /// Returns the union of both sets.
     #[must_use]
     pub const fn union(self, others: Self) -> Self {
         Self(self.0 | others.0)
     }
 
-    /// Whether there is none.
+    /// Returns true if the set is empty.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Each, in order of their numbers.
+    /// Iterates over the operations in numeric order.
     pub fn iter(self) -> impl Iterator<Item = Operation> {
         Operation::ALL.into_iter().filter(move |op| self.has(*op))
     }
 }
 
-/// Whether a group's reading and writing operations are permitted.
+/// Read and write permissions for one operation group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadWrite {
-    /// Those that change nothing.
+    /// Permits the group's read-only operations.
     pub read: bool,
-    /// Those that change something.
+    /// Permits the group's mutating operations.
     pub write: bool,
 }
 
-/// Operations by what they are about.
+/// Permissions by operation group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OpGroups {
-    /// Basins as such, access tokens, locations.
+    /// Account-level operations: managing basins, access tokens and locations.
     pub account: ReadWrite,
-    /// What is in a basin.
+    /// Operations within a basin.
     pub basin: ReadWrite,
-    /// What is in a stream.
+    /// Operations within a stream.
     pub stream: ReadWrite,
 }
 
@@ -191,7 +191,7 @@ impl OpGroups {
         Self { account: both, basin: both, stream: both }
     };
 
-    /// The operations that the groups stand for.
+    /// Returns the operations that the groups permit.
     #[must_use]
     pub const fn operations(self) -> Operations {
         let mut operations = Operations::NONE;
@@ -206,7 +206,7 @@ impl OpGroups {
         operations
     }
 
-    /// As one byte, for storage: account read, account write, basin read, and so on, from the lowest bit.
+    /// Encodes the groups for storage. From the lowest bit: account read, account write, basin read, and so on.
     #[must_use]
     pub const fn bits(self) -> u8 {
         self.account.read as u8
@@ -217,7 +217,7 @@ impl OpGroups {
             | (self.stream.write as u8) << 5
     }
 
-    /// From that byte; `None` when it has a bit that stands for nothing.
+    /// Decodes the result of [`OpGroups::bits`]. Returns `None` if an unknown bit is set.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Option<Self> {
         if bits >> 6 != 0 {
@@ -231,7 +231,7 @@ impl OpGroups {
     }
 }
 
-/// In the order of [`OpGroups::bits`].
+/// Operations of each group, in the order of [`OpGroups::bits`].
 const GROUPS: [&[Operation]; 6] = {
     use Operation::*;
     [

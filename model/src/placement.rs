@@ -1,4 +1,4 @@
-//! Which shard and which group a stream lives in (architecture.md 4).
+//! Stream placement: names hash to slots, slots map to Raft groups, and groups map to shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,14 +8,14 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::name::{BasinName, StreamName};
 
-/// Slots that streams hash into; fixed for ever, since a stream's slot must never change.
+/// Number of hash slots. It must never change, because a stream's slot is permanent.
 pub const SLOTS_COUNT: u32 = 65_536;
 
-/// One of [`SLOTS_COUNT`] parts of the space of names.
+/// One of the [`SLOTS_COUNT`] hash slots of the name space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u16);
 
-/// A consensus group; 0 is the metadata group, data groups count from 1.
+/// ID of a Raft group. Group 0 is the metadata group, and data groups start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u32);
 
@@ -24,20 +24,20 @@ impl GroupId {
     pub const METADATA: Self = Self(0);
 }
 
-/// A shard: one log and the groups it carries. Counts from 0.
+/// Zero-based ID of a shard, which consists of one log and the groups that share it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 
-/// Names one incarnation of a basin; never given twice.
+/// ID of one incarnation of a basin. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BasinId(pub u64);
 
-/// Names one incarnation of a stream within its group; never given twice.
+/// ID of one incarnation of a stream within its group. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
 impl Slot {
-    /// The slot of a stream: the top 16 bits of XXH3-64 over basin name, NUL, stream name.
+    /// Returns the slot of a stream: the top 16 bits of XXH3-64 over basin name, NUL and stream name.
     #[must_use]
     pub fn of(basin: &BasinName, stream: &StreamName) -> Self {
         let mut hash = Xxh3::new();
@@ -48,34 +48,35 @@ impl Slot {
     }
 }
 
-/// How many groups and shards a single node was made with; [`Routes`] says what that means.
+/// Group and shard counts of a node, from which [`Routes`] is derived.
 ///
-/// Invariant: fixed when the data directory is made, and recorded in it.
+/// Invariant: the counts are fixed when the data directory is created, and are recorded in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
-    /// Data groups of the node, at least 1 per shard.
+    /// Number of data groups, at least 1 per shard.
     pub groups_count: u32,
-    /// Shards of the node.
+    /// Number of shards.
     pub shards_count: u16,
 }
 
-/// Which group a slot belongs to, and which shard of this node a group lives on. The one place that knows: nobody else computes
-/// it. Clones share the tables.
+/// Routing tables from slots to groups, and from groups to the shards of this node.
+///
+/// No other code computes these mappings. Clones share the tables.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Routes {
-    /// By slot; the same on every node.
+    /// Group of each slot. Identical on every node.
     groups: Arc<[GroupId]>,
-    /// Those that have slots, in order.
+    /// Groups that own slots, sorted.
     data_groups: Arc<[GroupId]>,
-    /// Groups of this node.
+    /// Shard of each group on this node.
     shards: Arc<BTreeMap<GroupId, ShardId>>,
-    /// Groups of storage classes, in order, each on a shard of its own behind the others.
+    /// Storage-class groups, sorted. Each has its own shard, numbered after the regular shards.
     classes: Arc<[(GroupId, ShardId)]>,
 }
 
 impl Routes {
-    /// Those of a node that has all groups: slots to data groups and these to shards, both round robin; the metadata group is on
-    /// the first shard.
+    /// Returns the routes of a node that hosts all groups. Slots are assigned to data groups, and data groups to
+    /// shards, round-robin. The metadata group is on the first shard.
     #[must_use]
     pub fn of_one_node(placement: Placement) -> Self {
         let Placement { groups_count, shards_count } = placement;
@@ -91,7 +92,7 @@ impl Routes {
         Self { groups, data_groups, shards: Arc::new(shards), classes: [].into() }
     }
 
-    /// The same with these groups of storage classes.
+    /// Adds the given storage-class groups.
     #[must_use]
     pub fn with_classes(self, groups: &[GroupId]) -> Self {
         let first = self.shards.values().max().map_or(0, |last| last.0 + 1);
@@ -99,22 +100,25 @@ impl Routes {
         Self { classes: groups.into_iter().zip((first..).map(ShardId)).collect(), ..self }
     }
 
-    /// Those that the shard of a storage class has by itself: its group has all slots.
+    /// Returns the routes used inside a class shard, whose single group owns all slots.
     #[must_use]
     pub fn of_class(group: GroupId) -> Self {
         let (groups, shards) = ((0..SLOTS_COUNT).map(|_| group).collect(), [(group, ShardId(0))].into());
         Self { groups, data_groups: [group].into(), shards: Arc::new(shards), classes: [].into() }
     }
 
-    /// The groups of storage classes with their shards, in order. They are among no other groups or shards.
+    /// Returns the storage-class groups and their shards, sorted. [`Routes::data_groups`] and [`Routes::shards`]
+    /// exclude them.
     #[must_use]
     pub fn classes(&self) -> &[(GroupId, ShardId)] {
         &self.classes
     }
 
-    /// The group whose leader is asked for what belongs to this one. That is itself, unless it is of a storage class: the first shard of a class is owned
-    /// where group 0 is led, and the others go by turns to the thirds of the data groups, which are at home on three nodes. It depends on nothing that nodes
-    /// may differ in for a while.
+    /// Returns the group whose leader serves requests for `group`.
+    ///
+    /// A regular group is its own host. The first shard of a storage class is hosted by group 0. Further shards rotate
+    /// over the thirds of the data groups, because each third prefers a different one of three nodes. The result does
+    /// not depend on any state on which nodes may temporarily disagree.
     #[must_use]
     pub fn host_of(&self, group: GroupId) -> GroupId {
         match group.class_shard().map(usize::from) {
@@ -127,31 +131,31 @@ impl Routes {
         }
     }
 
-    /// The data group that owns `slot`.
+    /// Returns the data group that owns `slot`.
     #[must_use]
     pub fn group(&self, slot: Slot) -> GroupId {
         self.groups[usize::from(slot.0)]
     }
 
-    /// The shard of this node that `group` lives on; `None` when it is on other nodes only.
+    /// Returns the local shard that hosts `group`, or `None` if the group is not on this node.
     #[must_use]
     pub fn shard(&self, group: GroupId) -> Option<ShardId> {
         let of_class = || self.classes.iter().find(|(class, _)| *class == group).map(|(_, shard)| *shard);
         self.shards.get(&group).copied().or_else(of_class)
     }
 
-    /// The groups that `shard` carries, in order.
+    /// Returns the groups on `shard`, sorted.
     pub fn groups_of(&self, shard: ShardId) -> impl Iterator<Item = GroupId> + '_ {
         self.shards.iter().filter(move |(_, on)| **on == shard).map(|(group, _)| *group)
     }
 
-    /// All groups that have slots, wherever they live, in order.
+    /// Returns all groups that own slots, on any node, sorted.
     #[must_use]
     pub fn data_groups(&self) -> &[GroupId] {
         &self.data_groups
     }
 
-    /// The shards of this node, in order.
+    /// Returns the shards of this node.
     #[must_use]
     pub fn shards(&self) -> BTreeSet<ShardId> {
         self.shards.values().copied().collect()

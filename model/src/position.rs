@@ -1,10 +1,12 @@
-//! Where a record is in its stream.
+//! The position of a record in its stream.
 
-/// A sequence number with the timestamp beside it. As a tail: the number the next record gets, and the
-/// timestamp of the last record (s2-wire.md 4.1). An empty stream is at `{0, 0}`.
+/// A sequence number and a timestamp.
+///
+/// As a tail, it holds the next sequence number and the timestamp of the last record. The tail of an empty stream is
+/// `{0, 0}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position {
-    /// Dense 64-bit number, from 0.
+    /// Sequence number. Numbers start at 0 and have no gaps.
     pub seq_num: u64,
     /// Milliseconds since the Unix epoch unless the client chose otherwise.
     pub timestamp: u64,

@@ -1,7 +1,7 @@
-//! Records on their way in: a batch whose every limit was proved once (s2-wire.md 4.1, 4.4).
+//! Validated, zero-copy batches of records for appends.
 //!
-//! A [`Batch`] borrows nothing and copies nothing: it is the request's own bytes plus, for each record, where in
-//! them its parts are. [`BatchBuilder`] is the only door.
+//! A [`Batch`] owns the request's bytes and holds the byte ranges of each record within them. It is constructed through
+//! [`BatchBuilder`], which checks every limit once.
 
 use std::fmt;
 
@@ -13,16 +13,16 @@ use crate::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_METERED_B
 use crate::name::FencingToken;
 use crate::varint::{Fields, Value};
 
-/// What a client is told whose batch has more records than [`BATCH_RECORDS_MAX`].
+/// Error message for a batch with more than [`BATCH_RECORDS_MAX`] records.
 pub const TOO_MANY_RECORDS: &str = "record batch must not exceed 1000 records";
-/// What a client is told of a header without a name beside another one.
+/// Error message for an unnamed header in a record that has other headers.
 pub const UNNAMED_HEADER: &str = "invalid header: empty name";
 /// Tag of a header in `AppendRecord` (field 2, bytes).
 const HEADER_FIELD: u32 = 2;
-/// Most bytes that a batch takes when it is stored: about twice its metered size, for tiny headers.
+/// Maximum stored size of an encrypted batch, in bytes. Tiny headers can make it about twice the metered size.
 const SEALED_BYTES_MAX: usize = 9 << 18;
 
-/// Why a batch was refused: 422 `invalid`; the text is what the client sees.
+/// The reason why a batch is invalid (422 `invalid`). The text is returned to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidBatch(pub String);
 
@@ -38,7 +38,7 @@ fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidBatch> {
     Err(InvalidBatch(why.into()))
 }
 
-/// What a command record does (s2-wire.md 4.4).
+/// The action of a command record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// Sets the fencing token.
@@ -47,7 +47,7 @@ pub enum Command {
     Trim(u64),
 }
 
-/// A part of the batch's bytes.
+/// A byte range within a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Span {
     start: u32,
@@ -55,13 +55,13 @@ pub struct Span {
 }
 
 impl Span {
-    /// The part from `start`, `len` bytes long. `None` when it does not fit 32 bits.
+    /// Returns the range of `len` bytes at `start`, or `None` if either does not fit in 32 bits.
     #[must_use]
     pub fn new(start: usize, len: usize) -> Option<Self> {
         Some(Self { start: u32::try_from(start).ok()?, len: u32::try_from(len).ok()? })
     }
 
-    /// The bytes it names.
+    /// Returns the slice of `bytes` that this range covers.
     #[must_use]
     pub fn of<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         &bytes[self.start as usize..][..self.len as usize]
@@ -74,55 +74,55 @@ impl From<Span> for (u32, u32) {
     }
 }
 
-/// Where one record of a batch is.
+/// Location and metadata of one record in a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSpan {
-    /// The client's timestamp, if it gave one.
+    /// Timestamp supplied by the client, if any.
     pub timestamp: Option<u64>,
-    /// `AppendRecord.headers` as protobuf fields: tag, length, `Header`, again and again.
+    /// Range of `AppendRecord.headers`: repeated protobuf fields of tag, length and `Header`.
     pub(crate) headers: Span,
-    /// The body, raw.
+    /// Range of the raw body.
     pub(crate) body: Span,
-    /// Bytes of the headers as `SequencedRecord` stores them.
+    /// Size in bytes of the headers when encoded in a `SequencedRecord`.
     pub(crate) headers_stored_bytes: u32,
-    /// Whether it is a fence or trim command.
+    /// True for a fence or trim command.
     pub is_command: bool,
-    /// Whether `body` is a sealed record (`crate::sealed`), and there are no headers.
+    /// True if `body` holds an encrypted record (see `crate::sealed`). There are then no separate headers.
     pub(crate) is_sealed: bool,
 }
 
 impl RecordSpan {
-    /// The record's headers as (name, value), in order.
+    /// Returns the headers as (name, value), in order.
     pub fn headers<'a>(&self, bytes: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         parse_headers(self.headers.of(bytes)).map(|h| h.expect("the builder has parsed these headers"))
     }
 
-    /// The record's body.
+    /// Returns the body.
     #[must_use]
     pub fn body<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         self.body.of(bytes)
     }
 
-    /// Bytes of the headers as they are stored.
+    /// Returns the stored size of the headers, in bytes.
     #[must_use]
     pub const fn headers_stored_bytes(&self) -> usize {
         self.headers_stored_bytes as usize
     }
 
-    /// Bytes of the body.
+    /// Returns the size of the body, in bytes.
     #[must_use]
     pub const fn body_bytes(&self) -> usize {
         self.body.len as usize
     }
 
-    /// Upper bound of the bytes that the record takes when stored, its own tag and length included.
+    /// Returns an upper bound on the stored size in bytes, including the record's own tag and length.
     #[must_use]
     pub const fn stored_bytes_max(&self) -> usize {
         // Two numbers of at most 10 bytes, a tag before each, and a length of at most 4 bytes for the record itself.
         1 + 4 + 2 * (1 + 10) + self.headers_stored_bytes() + field_bytes(self.body_bytes())
     }
 
-    /// What the record does, if it is a command.
+    /// Returns the command if this is a command record.
     #[must_use]
     pub fn command(&self, bytes: &[u8]) -> Option<Command> {
         if !self.is_command {
@@ -133,7 +133,8 @@ impl RecordSpan {
     }
 }
 
-/// 1-1000 records, at most 1 MiB metered, every record within its limits, every command well formed.
+/// A valid batch: 1 to 1000 records, at most 1 MiB metered, with every record within its limits and every command well
+/// formed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     pub(crate) bytes: Bytes,
@@ -145,50 +146,50 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// The request's bytes that the spans point into.
+    /// Returns the request bytes that the spans point into.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Where each record is; never empty.
+    /// Returns the span of each record. The slice is never empty.
     #[must_use]
     pub fn records(&self) -> &[RecordSpan] {
         &self.records
     }
 
-    /// What its ordinary records are sealed with; `None` means that they are clear.
+    /// Returns the cipher of the non-command records, or `None` if they are plaintext.
     #[must_use]
     pub const fn cipher(&self) -> Option<Cipher> {
         self.cipher
     }
 
-    /// Metered size of all records, in bytes; sealing does not change it.
+    /// Returns the metered size of all records, in bytes. Encryption does not change it.
     #[must_use]
     pub const fn metered_bytes(&self) -> u32 {
         self.metered_bytes
     }
 
-    /// Upper bound of the bytes the batch takes when stored, whatever its numbers and timestamps become.
+    /// Returns an upper bound on the stored size in bytes, for any sequence numbers and timestamps.
     #[must_use]
     pub const fn stored_bytes_max(&self) -> usize {
         self.stored_bytes_max as usize
     }
 
-    /// Whether any record is a command.
+    /// Returns true if any record is a command.
     #[must_use]
     pub const fn has_commands(&self) -> bool {
         self.has_commands
     }
 
-    /// Whether any record lacks a timestamp.
+    /// Returns true if any record has no timestamp.
     #[must_use]
     pub fn lacks_a_timestamp(&self) -> bool {
         self.records.iter().any(|r| r.timestamp.is_none())
     }
 }
 
-/// Collects the records of one batch and proves its limits.
+/// Builds a [`Batch`] and validates its limits.
 #[derive(Debug)]
 pub struct BatchBuilder {
     bytes: Bytes,
@@ -199,18 +200,19 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// A builder of records that lie in `bytes`.
+    /// Creates a builder for records located in `bytes`.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
-        // A lone record is not moved when the batch gives back the room that it does not need.
+        // With a capacity of 1, a single-record batch needs no reallocation when `finish` shrinks the vector.
         Self { bytes, records: Vec::with_capacity(1), metered_bytes: 0, stored_bytes_max: 0, has_commands: false }
     }
 
-    /// Adds a record: `headers` names its `AppendRecord.headers` fields as protobuf (tag, length, message, ...),
-    /// `body` its raw body.
+    /// Adds a record. `headers` covers its encoded `AppendRecord.headers` fields (tag, length, message, ...), and
+    /// `body` covers its raw body.
     ///
     /// # Errors
-    /// When the record breaks a limit or is a malformed command.
+    ///
+    /// Fails if the record exceeds a limit or is a malformed command.
     pub fn push(&mut self, timestamp: Option<u64>, headers: Span, body: Span) -> Result<(), InvalidBatch> {
         if self.records.len() == BATCH_RECORDS_MAX {
             return invalid(TOO_MANY_RECORDS);
@@ -235,7 +237,7 @@ impl BatchBuilder {
                 return invalid(UNNAMED_HEADER);
             }
             if metered > RECORD_METERED_BYTES_MAX {
-                // The headers behind are of no interest.
+                // The record is already too large, so skip the remaining headers.
                 break;
             }
         }
@@ -262,7 +264,7 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Adds a record that was sealed by another node, of this metered size.
+    /// Adds a record that another node encrypted. `metered_bytes` is its plaintext metered size.
     pub(crate) fn push_sealed(
         &mut self,
         timestamp: Option<u64>,
@@ -281,16 +283,17 @@ impl BatchBuilder {
         }
         self.stored_bytes_max += record.stored_bytes_max();
         if self.stored_bytes_max > SEALED_BYTES_MAX {
-            return invalid("a sealed batch is larger than what it was made of can be");
+            return invalid("encrypted batch is larger than any valid plaintext batch allows");
         }
         self.records.push(record);
         Ok(())
     }
 
-    /// The batch.
+    /// Returns the batch.
     ///
     /// # Errors
-    /// When it has no record.
+    ///
+    /// Fails if the batch is empty.
     pub fn finish(self) -> Result<Batch, InvalidBatch> {
         if self.records.is_empty() {
             return invalid("record batch must not be empty");
@@ -306,7 +309,7 @@ impl BatchBuilder {
     }
 }
 
-/// (name, value) of each header in a run of `AppendRecord.headers` or `SequencedRecord.headers` fields.
+/// Parses a sequence of `AppendRecord.headers` or `SequencedRecord.headers` fields into (name, value) pairs.
 fn parse_headers(bytes: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
     Fields::new(bytes).map(|field| match field {
         Ok((HEADER_FIELD, Value::Bytes(header, _))) => fields::parse_header(header),
@@ -314,10 +317,11 @@ fn parse_headers(bytes: &[u8]) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
     })
 }
 
-/// What a command with this operation and body does.
+/// Parses a command from its operation name and body.
 ///
 /// # Errors
-/// When the operation is unknown or the body is not its argument.
+///
+/// Fails if the operation is unknown or the body is not a valid argument for it.
 pub fn parse_command(op: &[u8], body: &[u8]) -> Result<Command, InvalidBatch> {
     match op {
         b"fence" => {

@@ -1,15 +1,16 @@
-//! Sealed records: what client-key encryption leaves readable, and where the rest goes (s2-wire.md 4.11).
+//! Record format for client-key encryption.
 //!
-//! Number, timestamp and metered size of a record stay clear, and so do command records. Headers and body become one
-//! field, which only whoever has the key can turn back:
+//! A record's sequence number, timestamp and metered size stay in plaintext, as do command records. The headers and
+//! body become a single field that can be decrypted only with the client's key:
 //!
 //! ```text
 //! 2A len  metered_bytes (u32, little endian)  envelope
 //! ```
-//! The envelope is the cipher's business (nonce, ciphertext, tag); this module knows none. What is sealed is
-//! `(1A len (0A len name) (12 len value))*  (22 len body)`, as a clear record has it, so an opened record is put
-//! together without encoding anything again. A record with this field has no other field but its numbers, and only
-//! [`seal`] makes one: no client can.
+//!
+//! The cipher defines the envelope (nonce, ciphertext, tag), and this module treats it as opaque. The plaintext is
+//! `(1A len (0A len name) (12 len value))*  (22 len body)`, exactly as in an unencrypted record, so decryption needs no
+//! re-encoding. An encrypted record has no other fields except its sequence number and timestamp. Only [`encrypt`]
+//! creates this field; clients cannot.
 
 use bytes::Bytes;
 
@@ -21,21 +22,24 @@ use crate::varint;
 
 pub use crate::fields::sealed_metered_bytes as metered_bytes;
 
-/// The same batch with its ordinary records sealed under `cipher`. `seal` gets a record's metered size and what is
-/// secret of it, and adds the envelope to the buffer.
+/// Returns a copy of `batch` with all non-command records encrypted under `cipher`.
+///
+/// The callback receives a record's metered size and plaintext, and appends the envelope to the buffer.
 ///
 /// # Errors
-/// Those of `seal`.
+///
+/// Returns the callback's error.
 ///
 /// # Panics
-/// When the batch is sealed already.
+///
+/// Panics if the batch is already encrypted.
 pub fn seal<E>(
     batch: &Batch,
     cipher: Cipher,
     envelope_bytes: usize,
     mut seal: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
 ) -> Result<Batch, E> {
-    assert!(batch.cipher.is_none(), "a batch is sealed once");
+    assert!(batch.cipher.is_none(), "batch is already encrypted");
     let raw = batch.bytes();
     let overhead = METERED_BYTES + envelope_bytes;
     let mut out = Vec::with_capacity(batch.stored_bytes_max() + batch.records.len() * overhead);
@@ -73,20 +77,22 @@ pub fn seal<E>(
     })
 }
 
-/// Why a run could not be opened.
+/// The reason why a run of records could not be decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotOpened<E> {
-    /// What `open` said.
+    /// The decryption callback failed.
     Refused(E),
-    /// The run is damaged, or an ordinary record in it is clear.
+    /// The run is corrupt or contains an unencrypted non-command record.
     Malformed,
 }
 
-/// A run of stored records with the sealed ones opened. `open` gets a record's metered size and its envelope, and adds
-/// what was secret to the buffer.
+/// Returns a copy of a run of stored records with the encrypted records decrypted.
+///
+/// The callback receives a record's metered size and envelope, and appends the plaintext to the buffer.
 ///
 /// # Errors
-/// At the first record that does not open.
+///
+/// Fails at the first record that cannot be decrypted.
 pub fn open<E>(
     run: &[u8],
     mut open: impl FnMut(u32, &[u8], &mut Vec<u8>) -> Result<(), E>,
@@ -122,7 +128,7 @@ pub fn open<E>(
     }
 }
 
-/// Appends the secret part of a record; returns its metered size.
+/// Appends the record's headers and body to `out`, and returns its metered size.
 fn put_clear(out: &mut Vec<u8>, raw: &[u8], record: &RecordSpan) -> u32 {
     let mut metered = 8 + record.body_bytes();
     for (name, value) in record.headers(raw) {
@@ -148,5 +154,5 @@ fn span(start: usize, end: usize) -> Span {
     Span::new(start, end - start).expect("a batch is a few MiB")
 }
 
-/// Bytes of the metered size in front of the envelope.
+/// Length of the metered-size field that precedes the envelope.
 const METERED_BYTES: usize = 4;

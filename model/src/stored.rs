@@ -1,11 +1,14 @@
-//! Records as they are stored, which is as they are read: a run of `ReadBatch.records` fields (s2-wire.md 2.8).
+//! Storage encoding of records, which is also their wire encoding: a run of `ReadBatch.records` fields.
 //!
 //! ```text
 //! 0A len  08 seq_num  10 timestamp  (1A len (0A len name) (12 len value))*  (22 len body)
 //! ```
-//! In place of its headers and body a record may have one field `2A len sealed` (`crate::sealed`): it is then not yet
-//! what a reader gets. Zero numbers and empty bytes are left out, as proto3 does. A run of these, followed by a `tail` field or not, is
-//! a valid `ReadBatch`; so a read copies nothing and encodes nothing per record.
+//!
+//! As in proto3, zero numbers and empty byte strings are omitted. A run of records, optionally followed by a `tail`
+//! field, is a valid `ReadBatch`, so a read needs no per-record copying or encoding.
+//!
+//! An encrypted record has the single field `2A len encrypted` instead of headers and body (see `crate::sealed`). It
+//! must be decrypted before it is sent to a reader.
 
 use crate::fields::{NAME, RECORD, VALUE, field_bytes, number_bytes, sealed_metered_bytes};
 use crate::limits::BATCH_RECORDS_MAX;
@@ -18,7 +21,7 @@ pub use crate::fields::{BODY, HEADER, SEQ_NUM, TIMESTAMP, header_bytes, parse_he
 const TAIL: u8 = 0x12;
 const SEALED: u8 = 0x2a;
 
-/// How the payload of a stored frame is encoded. Others (a Kafka record batch as received) may join later.
+/// Encoding of a stored frame's payload. More encodings, such as a raw Kafka record batch, may be added later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PayloadKind {
@@ -56,10 +59,11 @@ fn put_number(out: &mut [u8], at: usize, tag: u8, value: u64) -> usize {
     at + 1 + varint::put(&mut out[at + 1..], value)
 }
 
-/// Writes one record of `bytes` at the start of `out`, numbered and timed by `position`; returns the bytes it took.
+/// Encodes one record of `bytes` at the start of `out`, with the given position. Returns the number of bytes written.
 ///
 /// # Panics
-/// When `out` is shorter than [`RecordSpan::stored_bytes_max`].
+///
+/// Panics if `out` is shorter than [`RecordSpan::stored_bytes_max`].
 pub fn put_record(out: &mut [u8], bytes: &[u8], record: &RecordSpan, position: Position) -> usize {
     let inner = number_bytes(position.seq_num)
         + number_bytes(position.timestamp)
@@ -79,12 +83,12 @@ pub fn put_record(out: &mut [u8], bytes: &[u8], record: &RecordSpan, position: P
         }
     }
     at = put_bytes(out, at, if record.is_sealed { SEALED } else { BODY }, record.body(bytes));
-    assert_eq!(at, start + inner, "a record takes the bytes it announces");
+    assert_eq!(at, start + inner, "encoded record size must match its length prefix");
     at
 }
 
-/// Writes all records of `batch`, numbered densely from `first_seq_num`, with `timestamps` one each.
-/// Returns the bytes taken, at most [`Batch::stored_bytes_max`].
+/// Encodes all records of `batch` with consecutive sequence numbers from `first_seq_num` and one timestamp each.
+/// Returns the number of bytes written, at most [`Batch::stored_bytes_max`].
 pub fn put_batch(out: &mut [u8], batch: &Batch, first_seq_num: u64, timestamps: &[u64; BATCH_RECORDS_MAX]) -> usize {
     let mut at = 0;
     for ((record, seq_num), timestamp) in batch.records().iter().zip(first_seq_num..).zip(timestamps) {
@@ -93,7 +97,7 @@ pub fn put_batch(out: &mut [u8], batch: &Batch, first_seq_num: u64, timestamps: 
     at
 }
 
-/// The encoded `tail` field of a `ReadBatch`, to put behind a run of records.
+/// Returns the encoded `tail` field of a `ReadBatch`, to append to a run of records.
 #[must_use]
 pub fn tail_field(tail: Position) -> Vec<u8> {
     let mut out = [0u8; 24];
@@ -108,22 +112,22 @@ pub fn tail_field(tail: Position) -> Vec<u8> {
 /// One stored record, borrowed from its run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredRecord<'a> {
-    /// Number and timestamp.
+    /// Sequence number and timestamp.
     pub position: Position,
     /// The body.
     pub body: &'a [u8],
-    /// Metered size in bytes (s2-wire.md 4.1); of a sealed record that of the clear one.
+    /// Metered size in bytes. For an encrypted record, this is the size of the plaintext.
     pub metered_bytes: u64,
-    /// The sealed headers and body, if they are sealed; then `body` is empty and there are no headers.
+    /// Encrypted headers and body. If set, `body` is empty and there are no headers.
     pub sealed: Option<&'a [u8]>,
-    /// The fields of the record, for its headers.
+    /// Encoded fields of the record, from which headers are parsed on demand.
     inner: &'a [u8],
-    /// Bytes of the record in the run, its own tag and length included.
+    /// Encoded size in bytes, including the record's own tag and length.
     pub stored_bytes: usize,
 }
 
 impl<'a> StoredRecord<'a> {
-    /// The headers as (name, value), in order.
+    /// Returns the headers as (name, value), in order.
     pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         Fields::new(self.inner).filter_map(|field| match field {
             Ok((3, Value::Bytes(header, _))) => parse_header(header),
@@ -131,7 +135,7 @@ impl<'a> StoredRecord<'a> {
         })
     }
 
-    /// What the record does, if it is a command.
+    /// Returns the command if this is a command record.
     #[must_use]
     pub fn command(&self) -> Option<Command> {
         let mut headers = self.headers();
@@ -143,7 +147,7 @@ impl<'a> StoredRecord<'a> {
     }
 }
 
-/// Walks a run of stored records; an error means the run is damaged.
+/// Iterator over a run of stored records. An error means that the run is corrupt.
 #[derive(Debug, Clone)]
 pub struct StoredRecords<'a> {
     run: &'a [u8],
@@ -157,7 +161,7 @@ impl<'a> StoredRecords<'a> {
         Self { run, at: 0 }
     }
 
-    /// Where in the run the next record begins.
+    /// Returns the byte offset of the next record.
     #[must_use]
     pub const fn offset(&self) -> usize {
         self.at

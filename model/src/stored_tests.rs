@@ -1,4 +1,4 @@
-//! A batch goes in as `AppendInput` parts and comes back as the same records, whatever its contents.
+//! Round-trip and limit tests for the stored record encoding.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -97,12 +97,12 @@ fn commands_are_what_the_spec_says() {
     assert!(matches!(fence.records()[0].command(fence.bytes()), Some(Command::Fence(t)) if t.as_str() == "me"));
     let trim = one(&[("", "trim")], &7u64.to_be_bytes()).expect("valid");
     assert_eq!(trim.records()[0].command(trim.bytes()), Some(Command::Trim(7)));
-    assert_eq!(trim.metered_bytes(), 22, "s2-wire.md 4.1");
+    assert_eq!(trim.metered_bytes(), 22, "metered size of a trim command");
     let run = stored(&trim, 0);
     let record = StoredRecords::new(&run).next().expect("one").expect("valid");
     assert_eq!(record.command(), Some(Command::Trim(7)));
 
-    let text = |r: Result<Batch, InvalidBatch>| r.expect_err("refused").0;
+    let text = |r: Result<Batch, InvalidBatch>| r.expect_err("rejected").0;
     assert_eq!(text(one(&[("", "what")], b"")), "unknown command");
     assert_eq!(text(one(&[("", "fence"), ("a", "b")], b"")), "invalid header: empty name");
     assert!(text(one(&[("", "trim")], b"1234567")).contains("was 7 bytes, must be 8"));

@@ -1,4 +1,6 @@
-//! Access tokens: what one may do, to what, and until when (s2-wire.md 1.13). Decides; keeps no secret, only its hash.
+//! Access tokens and authorization: permitted operations, resource scopes and expiry.
+//!
+//! A token stores only the hash of its secret.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,12 +10,12 @@ use crate::name::{BasinName, InvalidName, NamePrefix, StreamName};
 
 pub use crate::operation::{OpGroups, Operation, Operations, ReadWrite};
 
-/// 1-96 bytes of UTF-8 without NUL, and neither `.` nor `..`.
+/// An access token ID: 1 to 96 bytes of UTF-8 without NUL, and neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TokenId(Arc<str>);
 
 impl TokenId {
-    /// The id as given.
+    /// Returns the ID as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -58,7 +60,7 @@ impl TryFrom<&str> for TokenId {
     }
 }
 
-/// SHA-256 of a token's secret. The secret has 256 random bits, so the hash needs no salt and tells nothing.
+/// SHA-256 of a token's secret. The secret has 256 random bits, so the hash needs no salt and reveals nothing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SecretHash(pub [u8; 32]);
 
@@ -68,23 +70,23 @@ impl fmt::Debug for SecretHash {
     }
 }
 
-/// Names that a token may use. Where a scope has none, no name is in it.
+/// A set of resource names that a token may access. An absent set in a scope matches no name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResourceSet {
-    /// This name; the empty one is nobody's, so it stands for nothing.
+    /// Matches exactly this name. The empty string matches nothing.
     Exact(Arc<str>),
-    /// All names that begin so; the empty one stands for everything.
+    /// Matches all names with this prefix. The empty string matches everything.
     Prefix(Arc<str>),
 }
 
 impl ResourceSet {
-    /// Every name.
+    /// Returns the set of all names.
     #[must_use]
     pub fn all() -> Self {
         Self::Prefix("".into())
     }
 
-    /// Whether the name is in it.
+    /// Returns true if the set contains `name`.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         match self {
@@ -93,21 +95,22 @@ impl ResourceSet {
         }
     }
 
-    /// Whether every name in it is in `other`, too.
+    /// Returns true if this set is a subset of `other`.
     #[must_use]
     pub fn is_within(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Exact(name), _) => name.is_empty() || other.has(name),
             (Self::Prefix(ours), Self::Prefix(theirs)) => ours.starts_with(&**theirs),
-            // A prefix has names without number; even one that fills a whole name is not taken for that name.
+            // A prefix is never a subset of an exact name, even if the prefix has the maximum name length.
             (Self::Prefix(_), Self::Exact(_)) => false,
         }
     }
 
-    /// Checked as names of basins.
+    /// Validates the set as basin names.
     ///
     /// # Errors
-    /// When no basin could have such a name.
+    ///
+    /// Fails if the name or prefix is not valid for a basin.
     pub fn of_basins(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(name) if name.is_empty() => {}
@@ -117,10 +120,11 @@ impl ResourceSet {
         Ok(self)
     }
 
-    /// Checked as names of streams.
+    /// Validates the set as stream names.
     ///
     /// # Errors
-    /// When no stream could have such a name.
+    ///
+    /// Fails if the name or prefix is not valid for a stream.
     pub fn of_streams(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(name) if name.is_empty() => {}
@@ -130,10 +134,11 @@ impl ResourceSet {
         Ok(self)
     }
 
-    /// Checked as ids of access tokens.
+    /// Validates the set as access token IDs.
     ///
     /// # Errors
-    /// When no token could have such an id.
+    ///
+    /// Fails if the ID or prefix is not valid for an access token.
     pub fn of_tokens(self) -> Result<Self, InvalidName> {
         match &self {
             Self::Exact(id) if id.is_empty() => {}
@@ -144,32 +149,32 @@ impl ResourceSet {
     }
 }
 
-/// What a token may do, and to what.
+/// The operations that a token permits and the resources that they apply to.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scope {
-    /// Basins.
+    /// Accessible basins.
     pub basins: Option<ResourceSet>,
-    /// Streams, by their whole names, in each of those basins.
+    /// Accessible streams in each of those basins, matched by full name.
     pub streams: Option<ResourceSet>,
-    /// Access tokens.
+    /// Accessible access tokens.
     pub access_tokens: Option<ResourceSet>,
-    /// Operations by group.
+    /// Permitted operation groups.
     pub op_groups: OpGroups,
-    /// Operations one by one, beside those of the groups.
+    /// Individual operations permitted in addition to the groups.
     pub ops: Operations,
 }
 
-/// Why a token is not issued.
+/// The reason why a token cannot be issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScopeError {
-    /// It makes no sense, whoever asks: 422. The text is what the client sees.
+    /// The scope is invalid for any issuer (422). The text is returned to the client.
     Invalid(&'static str),
-    /// It is more than the issuer has: 403. The text is what the client sees.
+    /// The scope exceeds the issuer's scope (403). The text is returned to the client.
     Exceeds(&'static str),
 }
 
 impl Scope {
-    /// Everything.
+    /// Returns the scope that permits everything.
     #[must_use]
     pub fn all() -> Self {
         Self {
@@ -181,14 +186,14 @@ impl Scope {
         }
     }
 
-    /// All operations that it permits on something.
+    /// Returns all permitted operations, regardless of resource.
     #[must_use]
     pub const fn operations(&self) -> Operations {
         self.op_groups.operations().union(self.ops)
     }
 
-    /// Whether `operation` is permitted on what is named. What a listing shows is filtered by [`Scope::shows_basin`] and
-    /// its like instead.
+    /// Returns true if `operation` is permitted on the given resources. Listings are filtered with
+    /// [`Scope::includes_basin`] and [`Scope::includes_token`] instead.
     #[must_use]
     pub fn permits(&self, operation: Operation, on: On<'_>) -> bool {
         let has = |set: &Option<ResourceSet>, name: Option<&str>| {
@@ -200,22 +205,23 @@ impl Scope {
             && has(&self.access_tokens, on.token.map(TokenId::as_str))
     }
 
-    /// Whether a listing shows this basin.
+    /// Returns true if listings may include this basin.
     #[must_use]
     pub fn shows_basin(&self, name: &str) -> bool {
         self.basins.as_ref().is_some_and(|set| set.has(name))
     }
 
-    /// Whether a listing shows this access token.
+    /// Returns true if listings may include this access token.
     #[must_use]
     pub fn shows_token(&self, id: &str) -> bool {
         self.access_tokens.as_ref().is_some_and(|set| set.has(id))
     }
 
-    /// Refuses what makes no sense.
+    /// Validates the scope.
     ///
     /// # Errors
-    /// [`ScopeError::Invalid`].
+    ///
+    /// [`ScopeError::Invalid`] if it permits no operation, or if auto-prefixing is requested without a stream prefix.
     pub fn check(&self, auto_prefix_streams: bool) -> Result<(), ScopeError> {
         if self.operations().is_empty() {
             return Err(ScopeError::Invalid("Access token permissions cannot be empty"));
@@ -229,10 +235,11 @@ impl Scope {
         }
     }
 
-    /// Whether it is no more than `issuer` has.
+    /// Checks that this scope does not exceed the scope of `issuer`.
     ///
     /// # Errors
-    /// [`ScopeError::Exceeds`] names the part that is more.
+    ///
+    /// [`ScopeError::Exceeds`] names the part of the scope that is too broad.
     pub fn check_within(&self, issuer: &Self) -> Result<(), ScopeError> {
         let within = |ours: &Option<ResourceSet>, theirs: &Option<ResourceSet>| match (ours, theirs) {
             (None, _) => true,
@@ -240,14 +247,14 @@ impl Scope {
             (Some(ours), None) => *ours == ResourceSet::Exact("".into()),
         };
         if !issuer.operations().has_all(self.operations()) {
-            return Err(ScopeError::Exceeds("the operations exceed those of the access token that issues it"));
+            return Err(ScopeError::Exceeds("the requested operations exceed the scope of the issuing access token"));
         }
         for (is_within, why) in [
-            (within(&self.basins, &issuer.basins), "the basins exceed those of the access token that issues it"),
-            (within(&self.streams, &issuer.streams), "the streams exceed those of the access token that issues it"),
+            (within(&self.basins, &issuer.basins), "the requested basins exceed the scope of the issuing access token"),
+            (within(&self.streams, &issuer.streams), "the requested streams exceed the scope of the issuing access token"),
             (
                 within(&self.access_tokens, &issuer.access_tokens),
-                "the access tokens in its scope exceed those of the access token that issues it",
+                "the requested access tokens exceed the scope of the issuing access token",
             ),
         ] {
             if !is_within {
@@ -258,39 +265,39 @@ impl Scope {
     }
 }
 
-/// What an operation is done to.
+/// The resources that an operation accesses.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct On<'a> {
-    /// A basin.
+    /// Basin, if any.
     pub basin: Option<&'a BasinName>,
-    /// A stream of it, by its whole name.
+    /// Full name of a stream in that basin, if any.
     pub stream: Option<&'a StreamName>,
-    /// An access token.
+    /// Access token, if any.
     pub token: Option<&'a TokenId>,
 }
 
-/// An access token as it is stored: everything but its secret.
+/// A stored access token. The secret itself is not stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessToken {
-    /// Its id.
+    /// Token ID.
     pub id: TokenId,
-    /// What proves its secret.
+    /// Hash against which a presented secret is verified.
     pub secret: SecretHash,
-    /// From then on it is no token any more, in milliseconds since the Unix epoch.
+    /// Expiry time in Unix milliseconds. The token is invalid from this instant on.
     pub expires_at_ms: Option<u64>,
-    /// Nanoseconds of that time below a millisecond: shown as they were given, and otherwise of no use.
+    /// Sub-millisecond part of the expiry time, in nanoseconds. It is only returned to clients.
     pub expires_sub_ns: u32,
-    /// Stream names get the prefix of the scope on the way in, and lose it on the way out. Invariant: `scope.streams` is a
-    /// prefix then.
+    /// Adds the scope's prefix to stream names in requests and strips it from responses. Invariant: if set,
+    /// `scope.streams` is a prefix.
     pub auto_prefix_streams: bool,
-    /// What it may do.
+    /// Permissions of the token.
     pub scope: Scope,
-    /// In milliseconds since the Unix epoch.
+    /// Creation time in Unix milliseconds.
     pub created_at_ms: u64,
 }
 
 impl AccessToken {
-    /// What stream names get in front of them; empty when nothing.
+    /// Returns the prefix to add to stream names, which is empty without auto-prefixing.
     #[must_use]
     pub fn stream_prefix(&self) -> &str {
         match &self.scope.streams {
@@ -299,14 +306,15 @@ impl AccessToken {
         }
     }
 
-    /// Whether its time is over.
+    /// Returns true if the token has expired at `now_ms`.
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms.is_some_and(|at| at <= now_ms)
     }
 
-    /// Whether it may do everything to everything. Tokens issue no more than they may themselves: as long as there is one
-    /// such token, nothing that a server can do is out of reach of all.
+    /// Returns true if the token permits every operation on every resource.
+    ///
+    /// A token cannot issue a broader token, so the server stays fully administrable only while one such token exists.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
         let everything = Some(ResourceSet::all());
@@ -316,17 +324,17 @@ impl AccessToken {
     }
 }
 
-/// A change of the committed set of access tokens. Whoever learns of a later reply has seen it.
+/// A change to the committed set of access tokens. It is visible to any code that observes a later reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenChange {
-    /// It may be used.
+    /// The token is valid.
     Put(Arc<AccessToken>),
-    /// It may not be used any more.
+    /// The token is no longer valid.
     Removed(TokenId),
 }
 
 impl TokenChange {
-    /// Of which token it is.
+    /// Returns the ID of the affected token.
     #[must_use]
     pub fn id(&self) -> &TokenId {
         match self {
@@ -336,7 +344,7 @@ impl TokenChange {
     }
 }
 
-/// The longest names of a scope, which bound what a token takes in the log.
+/// Maximum total length of the names in a scope, in bytes. It bounds the size of a token in the log.
 pub const SCOPE_NAMES_BYTES_MAX: usize = *BASIN_NAME_BYTES.end() + STREAM_NAME_BYTES_MAX + TOKEN_ID_BYTES_MAX;
 
 #[cfg(test)]

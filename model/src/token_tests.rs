@@ -1,4 +1,4 @@
-//! Every operation, group and set of names permits what the table in s2-wire.md 1.13 says, and nothing else.
+//! Tests that operations, operation groups and resource sets permit exactly what the S2 API specifies.
 
 use super::*;
 
@@ -45,7 +45,8 @@ fn every_operation_is_permitted_by_itself_or_its_group_on_names_in_scope() {
     let stream = StreamName::try_from("logs/a").expect("valid");
     let token = TokenId::try_from("app-1").expect("valid");
     let sets: [(Option<&str>, bool, bool); 7] = [
-        // The set's text, whether it is exact, and whether the names above are in it (each gets its own text).
+        // Columns: the set's text, whether it is exact, and whether it contains the name. `set_for` expands the text
+        // per name.
         (None, true, false),
         (Some(""), true, false),
         (Some(""), false, true),

@@ -1,16 +1,18 @@
-//! Protobuf varints and the few tags we read and write by hand, because records are stored as they are read.
+//! Protobuf varints and a minimal field parser. They are hand-written because records are stored in their wire
+//! encoding.
 
-/// Bytes that `value` takes as a varint: 1 to 10.
+/// Returns the encoded length of `value`: 1 to 10 bytes.
 #[must_use]
 pub const fn len(value: u64) -> usize {
     // 0 takes one byte as well; every further 7 bits take one more.
     ((63 - (value | 1).leading_zeros()) / 7 + 1) as usize
 }
 
-/// Writes `value` at the start of `out` and returns how many bytes it took.
+/// Writes `value` at the start of `out` and returns the number of bytes written.
 ///
 /// # Panics
-/// When `out` is shorter than [`len`]`(value)`: the caller sized it.
+///
+/// Panics if `out` is shorter than [`len`]`(value)`.
 pub fn put(out: &mut [u8], mut value: u64) -> usize {
     let mut at = 0;
     while value >= 0x80 {
@@ -31,7 +33,8 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
     out.push((value & 0x7f) as u8);
 }
 
-/// Reads a varint at `at` and returns it with the position behind it; `None` when it is cut off or over 64 bits.
+/// Reads a varint at offset `at` and returns it with the offset after it. Returns `None` if it is truncated or exceeds
+/// 64 bits.
 #[must_use]
 pub fn get(bytes: &[u8], at: usize) -> Option<(u64, usize)> {
     let mut value = 0u64;
@@ -61,14 +64,14 @@ pub enum Value<'a> {
     Fixed32(u32),
 }
 
-/// Walks the fields of a protobuf message; groups (wire types 3 and 4) are refused, as in proto3.
+/// Iterator over the fields of a protobuf message. As in proto3, groups (wire types 3 and 4) are rejected.
 #[derive(Debug, Clone)]
 pub struct Fields<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-/// A message that is cut off or not protobuf.
+/// The message is truncated or is not valid protobuf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -79,7 +82,7 @@ impl<'a> Fields<'a> {
         Self { bytes, at: 0 }
     }
 
-    /// Where in the message the next field begins; its length when all have been walked.
+    /// Returns the offset of the next field, or the message length after the last field.
     #[must_use]
     pub const fn offset(&self) -> usize {
         self.at
@@ -146,7 +149,7 @@ mod tests {
                 assert_eq!(put(&mut fixed, value), out.len());
                 assert_eq!(&fixed[..out.len()], &out[..]);
                 assert_eq!(get(&out, 0), Some((value, out.len())));
-                assert_eq!(get(&out[..out.len() - 1], 0), None, "a cut varint is refused");
+                assert_eq!(get(&out[..out.len() - 1], 0), None, "a truncated varint is rejected");
             }
         }
     }

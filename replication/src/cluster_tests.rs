@@ -1,4 +1,5 @@
-//! Three and five replicas over a network that loses, doubles, delays and reorders, on disks that forget what was not synced.
+//! Randomized tests of three and five replicas. The network drops, duplicates, delays and reorders messages, and a
+//! crash loses unsynced writes.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::{
     Descriptor, EntryHead, HardState, Message, MessageKind, Output, Persist, Replica, ReplicaId, Restored, Voters,
 };
 
-/// A small generator: each seed is another history, the same each time.
+/// A deterministic xorshift random number generator.
 struct Lot(u64);
 
 impl Lot {
@@ -39,18 +40,18 @@ impl Disk {
 
 struct Node {
     replica: Option<Replica>,
-    /// What is durable.
+    /// The durable state.
     disk: Disk,
-    /// On its way to the disk, and when it is there.
+    /// In-flight writes, each with its completion time.
     writes: Vec<(u64, Persist)>,
-    /// The log as the replica sees it, durable or not.
+    /// The log as the replica sees it, including entries that are not yet durable.
     log: Disk,
     committed: u64,
-    /// Each write takes up to so long.
+    /// Maximum latency of a write, in microseconds.
     write_us: u64,
-    /// Its log was cut, and it has not made up for it.
+    /// The log was truncated by corruption, and the replica has not finished rejoining.
     has_lost: bool,
-    /// What it had whenever that happened: others may have counted on it.
+    /// The durable log before each corruption. A quorum may have counted these entries.
     lost: Vec<Vec<EntryHead>>,
 }
 
@@ -58,12 +59,12 @@ struct Cluster {
     lot: Lot,
     now_us: u64,
     nodes: Vec<Node>,
-    /// When it arrives, to whom, from whom, as bytes.
+    /// In-flight messages: arrival time, recipient, sender and encoded message.
     network: Vec<(u64, usize, usize, Vec<u8>)>,
-    /// Who hears nobody until when.
+    /// For each node, the time until which it is partitioned from the others.
     cut_until_us: Vec<u64>,
     has_faults: bool,
-    /// What is committed, by index.
+    /// The committed entries, by index.
     agreed: BTreeMap<u64, EntryHead>,
     leaders: BTreeMap<u64, usize>,
     proposed: u32,
@@ -111,7 +112,7 @@ impl Cluster {
         self.go_on(at, Replica::new(&voters, restored));
     }
 
-    /// Who votes, and what is on the disk.
+    /// Returns the membership and the durable state with which node `at` restarts.
     fn restore(&mut self, at: usize) -> (Voters, Restored) {
         let voters: Vec<_> = (0..self.nodes.len()).map(Self::id).collect();
         let node = &mut self.nodes[at];
@@ -129,7 +130,7 @@ impl Cluster {
         self.nodes[at].replica = Some(replica);
     }
 
-    /// The process dies: of what is on its way to the disk, a part from the front on gets there.
+    /// Crashes the node. Only a prefix of its in-flight writes reaches the disk.
     fn kill(&mut self, at: usize) {
         let kept = self.lot.below(3);
         let node = &mut self.nodes[at];
@@ -139,7 +140,7 @@ impl Cluster {
         }
     }
 
-    /// A part of its log is damaged: what comes behind it is cut off, and so are the promises.
+    /// Corrupts the node's log, which loses a suffix of the entries and the hard state.
     fn damage(&mut self, at: usize) {
         let others = self.nodes.iter().enumerate().filter(|(other, _)| *other != at);
         if others.into_iter().all(|(_, node)| !node.has_lost) {
@@ -169,7 +170,7 @@ impl Cluster {
         }
     }
 
-    /// Does what a replica wants, and proves what must hold.
+    /// Executes the outputs of a replica and checks Raft's safety properties.
     fn poll(&mut self, at: usize) {
         while let Some(output) = self.nodes[at].replica.as_mut().and_then(Replica::poll) {
             match output {
@@ -182,27 +183,27 @@ impl Cluster {
                     node.writes.push((before.max(self.now_us + write_us), persist));
                 }
                 Output::Committed(index) => self.commit(at, index),
-                Output::Confirmed(number) => unreachable!("{number} was not asked"),
+                Output::Confirmed(number) => unreachable!("ReadIndex request {number} was never made"),
                 Output::Lacks(leader) => return self.copy(at, usize::try_from(leader.0 - 1).expect("few")),
             }
         }
         let Some(replica) = self.nodes[at].replica.as_ref().filter(|replica| replica.is_leader()) else { return };
         let leader = *self.leaders.entry(replica.hard_state().term).or_insert(at);
-        assert_eq!(leader, at, "a term has one leader");
+        assert_eq!(leader, at, "a term has at most one leader");
     }
 
-    /// What no log has any more is copied, here as what it was made of.
+    /// Installs a snapshot from node `of`, modelled as that node's committed entries.
     fn copy(&mut self, at: usize, of: usize) {
         let committed = usize::try_from(self.nodes[of].committed).expect("few");
         let entries = self.nodes[of].log.entries[..committed].to_vec();
         let node = &mut self.nodes[at];
-        assert!(committed as u64 > node.committed, "only who lacks something copies it");
+        assert!(committed as u64 > node.committed, "only a replica that is behind installs a snapshot");
         node.writes.clear();
-        let hard_state = node.replica.as_ref().expect("it has just said so").hard_state();
+        let hard_state = node.replica.as_ref().expect("the replica was just polled").hard_state();
         node.disk = Disk { entries, hard_state: HardState { commit: committed as u64, ..hard_state } };
         self.copies += 1;
         let (voters, restored) = self.restore(at);
-        let replica = self.nodes[at].replica.take().expect("it has just said so").behind_copy(&voters, restored);
+        let replica = self.nodes[at].replica.take().expect("the replica was just polled").behind_copy(&voters, restored);
         self.go_on(at, replica);
     }
 
@@ -214,17 +215,17 @@ impl Cluster {
             let has = |node: &&Node| at_index(&node.disk.entries) || node.lost.iter().any(|lost| at_index(lost));
             let agreed = *self.agreed.entry(index).or_insert_with(|| {
                 let durable = self.nodes.iter().filter(has).count();
-                assert!(2 * durable > self.nodes.len(), "entry {index} is durable on {durable} disks and committed");
+                assert!(2 * durable > self.nodes.len(), "entry {index} is committed but durable on only {durable} disks");
                 entry
             });
-            assert_eq!(agreed, entry, "what is committed is the same everywhere, and stays");
+            assert_eq!(agreed, entry, "a committed entry is identical on all replicas and never changes");
         }
         let node = &mut self.nodes[at];
         node.committed = index;
-        node.replica.as_mut().expect("it has just said so").applied(index);
+        node.replica.as_mut().expect("the replica was just polled").applied(index);
     }
 
-    /// Half a millisecond passes.
+    /// Advances the simulation by 500 microseconds.
     fn step(&mut self) {
         self.now_us += 500;
         let now_us = self.now_us;
@@ -232,8 +233,8 @@ impl Cluster {
         for (_, to, from, bytes) in due {
             let is_cut = self.cut_until_us[to].max(self.cut_until_us[from]) > now_us;
             let Some(replica) = self.nodes[to].replica.as_mut().filter(|_| !is_cut) else { continue };
-            let message = Message::decode(&bytes).expect("a message arrives whole, or not");
-            replica.receive(now_us, Self::id(from), message).expect("nobody lies");
+            let message = Message::decode(&bytes).expect("the network does not corrupt messages");
+            replica.receive(now_us, Self::id(from), message).expect("peers send only valid messages");
             self.poll(to);
         }
         for at in 0..self.nodes.len() {
@@ -251,7 +252,7 @@ impl Cluster {
                 if replica.is_leader() && self.lot.below(4) == 0 {
                     self.proposed += 1;
                     let descriptor = Descriptor { frames_count: 1, frames_bytes: 100, frames_crc: self.proposed };
-                    replica.propose(descriptor).expect("it leads");
+                    replica.propose(descriptor).expect("the replica is the leader");
                 }
             }
             self.poll(at);
@@ -273,7 +274,7 @@ impl Cluster {
         }
     }
 
-    /// Whoever leads asks another that has all, as a node does that stops.
+    /// Transfers leadership from node `at` to a follower that is caught up, as in a graceful shutdown.
     fn hand_over(&mut self, at: usize) {
         let others = (1..=self.nodes.len() as u64).map(ReplicaId).filter(|id| id.0 != at as u64 + 1);
         let Some(replica) = &mut self.nodes[at].replica else { return };
@@ -282,7 +283,7 @@ impl Cluster {
         }
     }
 
-    /// The faults end; then the cluster has a second to agree again.
+    /// Stops all faults and checks that the cluster makes progress within two seconds.
     fn heal(&mut self) {
         self.has_faults = false;
         self.cut_until_us.fill(0);
@@ -310,8 +311,8 @@ fn replicas_agree_whatever_happens_and_go_on_when_it_ends() {
         copies += cluster.copies;
         damages += cluster.damages;
     }
-    assert!(damages > 40, "{damages} times a part of a log was damaged");
-    assert!(copies > 20, "{copies} times a replica lacked more than the leader's log had");
+    assert!(damages > 40, "only {damages} log corruptions were injected");
+    assert!(copies > 20, "only {copies} snapshots were installed");
 }
 
 #[test]
@@ -323,16 +324,15 @@ fn promises_commit_nothing_that_is_written_with_them() {
     let mut deposed = Replica::new(&voters, restored);
     let entries = [2, 3, 4].map(|index| EntryHead { term: 2, index, descriptor: None }).to_vec();
     let append = Message { index: 1, index_term: 1, commit: 4, entries, ..Message::new(MessageKind::Append, 2) };
-    deposed.receive(1, ReplicaId(2), append).expect("plausible");
+    deposed.receive(1, ReplicaId(2), append).expect("the message is valid");
     let mut outputs = std::iter::from_fn(|| deposed.poll());
     let is_wanted = |output: &Output| matches!(output, Output::Persist(persist) if !persist.entries.is_empty());
     let Some(Output::Persist(Persist { entries, hard_state, .. })) = outputs.find(is_wanted) else {
-        panic!("they have to be durable");
+        panic!("the entries must be persisted");
     };
     assert_eq!((entries.len(), hard_state.term, hard_state.commit), (3, 2, 1));
 }
 
-/// A leader whose disk is slow waits for the others only.
 #[test]
 fn entries_are_remembered_while_somebody_lacks_them() {
     let mut cluster = Cluster::new(1, 3);
@@ -341,7 +341,7 @@ fn entries_are_remembered_while_somebody_lacks_them() {
         while cluster.agreed.len() < entries_count {
             cluster.step();
         }
-        [0, 1].map(|at| cluster.nodes[at].replica.as_ref().expect("it runs").kept_count(entries_count as u64))
+        [0, 1].map(|at| cluster.nodes[at].replica.as_ref().expect("the replica is running").kept_count(entries_count as u64))
     };
     assert!(kept_after(&mut cluster, 3000).iter().all(|kept| *kept < 1500));
     cluster.cut_until_us[2] = u64::MAX;
@@ -354,21 +354,21 @@ fn a_slow_disk_of_the_leader_holds_up_no_commit() {
     cluster.has_faults = false;
     (0..2_000).for_each(|_| cluster.step());
     let leader = cluster.nodes.iter().position(|node| node.replica.as_ref().is_some_and(Replica::is_leader));
-    cluster.nodes[leader.expect("there is one by now")].write_us = 10_000_000;
+    cluster.nodes[leader.expect("a leader has been elected")].write_us = 10_000_000;
     let before = cluster.agreed.len();
     (0..400).for_each(|_| cluster.step());
     assert!(cluster.agreed.len() > before + 40, "{} entries in 200 ms", cluster.agreed.len() - before);
 }
 
 proptest! {
-    /// What is taken from a stranger ends nothing; whether it is believed is another matter.
+    /// Arbitrary messages must not cause a panic. This test does not check their effect.
     #[test]
     fn no_message_ends_a_replica(seed in 1..20u64, messages in prop::collection::vec((0..4u64, a_message()), 1..40)) {
         let mut cluster = Cluster::new(seed, 3);
         cluster.has_faults = false;
         (0..1_500).for_each(|_| cluster.step());
         for at in 0..3 {
-            let replica = cluster.nodes[at].replica.as_mut().expect("nobody was killed");
+            let replica = cluster.nodes[at].replica.as_mut().expect("no node was killed");
             for (from, message) in &messages {
                 let _ = replica.receive(cluster.now_us, ReplicaId(*from), message.clone());
                 while let Some(output) = replica.poll() {

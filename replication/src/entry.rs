@@ -1,28 +1,31 @@
-//! What replicas have to agree on: entries, and the promises that go with them.
+//! Raft log entries and hard state.
 
-/// The payload of one entry: the frames of its group that lie before it in its extent, behind the group's entry before. Not
-/// where it is: each replica has it elsewhere.
+/// The data of a Raft entry: a summary of the frames that the entry covers.
+///
+/// An entry covers the frames of its group that precede it in its extent and follow the group's previous entry. The
+/// descriptor holds no log position, because each replica stores the frames at a different one.
 ///
 /// ```text
 /// frames_count u32 | frames_bytes u32 | frames_crc u32      little endian, 12 bytes
 /// ```
-/// Invariant: a descriptor is never persisted or acknowledged without its payload in the same extent.
+///
+/// Invariant: a descriptor is never persisted or acknowledged without its frames in the same extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Descriptor {
-    /// How many frames; at least one.
+    /// Number of frames, at least one.
     pub frames_count: u32,
-    /// Their bytes, headers included. 0 when whoever wrote the entry did not say: no frame is that short.
+    /// Total size of the frames in bytes, including headers. Zero means that the writer did not record the size.
     pub frames_bytes: u32,
-    /// CRC-32C over the headers of those frames, each of which covers its payload.
+    /// CRC-32C of the frame headers, each of which contains the checksum of its payload.
     pub frames_crc: u32,
 }
 
-/// Bytes that are no descriptor.
+/// The bytes are not a valid [`Descriptor`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MalformedDescriptor;
 
 impl Descriptor {
-    /// Its bytes in the entry.
+    /// Encodes the descriptor as entry data.
     #[must_use]
     pub fn encode(&self) -> [u8; DESCRIPTOR_BYTES] {
         let mut out = [0; DESCRIPTOR_BYTES];
@@ -32,10 +35,11 @@ impl Descriptor {
         out
     }
 
-    /// Reads it back.
+    /// Decodes a descriptor from entry data.
     ///
     /// # Errors
-    /// When `bytes` has another length.
+    ///
+    /// [`MalformedDescriptor`] if `bytes` is not [`DESCRIPTOR_BYTES`] long.
     pub fn decode(bytes: &[u8]) -> Result<Self, MalformedDescriptor> {
         let bytes: &[u8; DESCRIPTOR_BYTES] = bytes.try_into().map_err(|_| MalformedDescriptor)?;
         let u32_at = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
@@ -43,27 +47,27 @@ impl Descriptor {
     }
 }
 
-/// Bytes of a descriptor.
+/// Size of an encoded [`Descriptor`] in bytes.
 pub const DESCRIPTOR_BYTES: usize = 12;
 
-/// What consensus knows of an entry: its place in the order, and what its payload must be.
+/// A Raft log entry without its frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryHead {
-    /// The term of the leader that ordered it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Its number in the log of the group, from 1 on, without a gap.
+    /// Position in the group's Raft log. Indexes start at 1 and are contiguous.
     pub index: u64,
-    /// What it carries; `None` for the empty entry of a new leader.
+    /// The frames that the entry covers, or `None` for the no-op entry of a new leader.
     pub descriptor: Option<Descriptor>,
 }
 
-/// Raft's promises to its peers: durable no later than the entries of their term.
+/// Raft's persistent state. It must be durable no later than the entries of its term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
-    /// The latest term seen.
+    /// The latest term that the replica has seen (`currentTerm`).
     pub term: u64,
-    /// Who got this replica's vote in it; 0 is nobody.
+    /// The candidate that received this replica's vote in `term`, or 0 if there is none (`votedFor`).
     pub vote: u64,
-    /// The highest index known to be committed.
+    /// The highest index known to be committed (`commitIndex`).
     pub commit: u64,
 }

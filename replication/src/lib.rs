@@ -1,10 +1,11 @@
-//! Consensus groups: which entries are committed, decided by raft behind one seam, [`Replica`].
+//! Raft consensus for Millrace's groups. [`Replica`] wraps raft-rs and decides which entries are committed.
 //!
-//! Pure: no IO, no clock, no task. An entry carries a small [`Descriptor`]; the payload it describes lies beside it
-//! in the same log extent, so nothing is encoded or copied here (docs/adr/0003).
+//! The crate is sans-I/O: it uses no files, sockets, clocks or tasks. A Raft entry holds only a small [`Descriptor`].
+//! The records that it describes are stored in the same log extent, so this crate never encodes or copies them (ADR
+//! 0003).
 //!
 //! ```text
-//! propose, receive, persisted, wake  ->  Replica  ->  poll: Persist, Send, Committed
+//! propose, step, on_persisted, tick  ->  Replica  ->  poll: Persist, Send, Committed
 //! ```
 
 mod configuration;

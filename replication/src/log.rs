@@ -1,4 +1,6 @@
-//! What raft may know of our log: terms, indices and descriptors. The bytes stay in the shard's log.
+//! The in-memory Raft log that backs raft-rs's `Storage` trait.
+//!
+//! It holds only terms, indexes and descriptors. The frames stay in the shard's log.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -9,18 +11,18 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use crate::entry::EntryHead;
 use crate::message::{ENTRY_BYTES, entry_of, head_of};
 
-/// The tail of a group's log behind what was applied.
+/// The suffix of a group's Raft log that has not been compacted.
 ///
-/// Invariant: `entries` are dense, the first has index `truncated_index + 1`.
+/// Invariant: `entries` is contiguous and starts at index `truncated_index + 1`.
 #[derive(Debug)]
 pub(crate) struct LogView {
     hard_state: raft::prelude::HardState,
     members: ConfState,
     truncated_index: u64,
     truncated_term: u64,
-    /// Not as the kernel has them, which takes four times the memory.
+    /// Stored as headers because a raft-rs `Entry` takes four times as much memory.
     entries: VecDeque<EntryHead>,
-    /// Replicas that lack entries which are not here any more. The kernel asks for what to send them instead.
+    /// Followers that need compacted entries. Filled in when raft-rs calls `Storage::snapshot`.
     lacking: RefCell<BTreeSet<u64>>,
 }
 
@@ -45,17 +47,17 @@ impl LogView {
         &self.members
     }
 
-    /// Index and term of the last entry that is not here any more.
+    /// Returns the index and term of the last compacted entry.
     pub(crate) const fn truncated(&self) -> (u64, u64) {
         (self.truncated_index, self.truncated_term)
     }
 
-    /// Replicas that were found to lack something since the last call.
+    /// Returns the followers found to need a snapshot since the previous call.
     pub(crate) fn take_lacking(&mut self) -> BTreeSet<u64> {
         std::mem::take(self.lacking.get_mut())
     }
 
-    /// A replica lacks what is not here any more.
+    /// Records that a follower needs compacted entries.
     pub(crate) fn lacks(&mut self, replica: u64) {
         self.lacking.get_mut().insert(replica);
     }
@@ -64,20 +66,21 @@ impl LogView {
         self.truncated_index + self.entries.len() as u64 + 1
     }
 
-    /// Adds entries that raft wants to have stored. They may replace a suffix that was never committed.
+    /// Appends entries, replacing any conflicting uncommitted suffix.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.truncated_index, "applied entries are never replaced");
-        assert!(first.index <= self.end(), "the log has no hole");
+        assert!(first.index <= self.end(), "the log has no gaps");
         self.entries.truncate(position(first.index - self.truncated_index - 1));
         self.entries.extend(entries.iter().map(head_of));
     }
 
-    /// Forgets entries up to `index`: they are applied, and whoever needs them reads the shard's log.
+    /// Compacts the log up to and including `index`. These entries are applied, and remain available in the shard's
+    /// log.
     pub(crate) fn truncate_to(&mut self, index: u64) {
-        assert!(index < self.end(), "only what is there can be forgotten");
+        assert!(index < self.end(), "cannot compact beyond the last entry");
         while self.truncated_index < index {
-            let entry = self.entries.pop_front().expect("entries are dense up to their end");
+            let entry = self.entries.pop_front().expect("entries are contiguous up to the last index");
             self.truncated_index = entry.index;
             self.truncated_term = entry.term;
         }
@@ -103,9 +106,9 @@ impl Storage for LogView {
         if low <= self.truncated_index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        assert!(high <= self.end(), "raft asks only for what it stored");
+        assert!(high <= self.end(), "raft-rs requests only stored entries");
         let range = position(low - self.truncated_index - 1)..position(high - self.truncated_index - 1);
-        // What counts is what travels beside the entries.
+        // The size limit includes the frames that are sent with the entries.
         let mut left = max_size.into().unwrap_or(u64::MAX);
         let fits = |(at, entry): &(usize, &EntryHead)| {
             let bytes =
@@ -142,7 +145,7 @@ impl Storage for LogView {
     }
 }
 
-/// A distance within the entries kept in memory.
+/// Converts an index difference to an offset into the in-memory entries.
 fn position(distance: u64) -> usize {
-    usize::try_from(distance).expect("entries in memory are counted by usize")
+    usize::try_from(distance).expect("the number of in-memory entries fits in usize")
 }

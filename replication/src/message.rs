@@ -1,11 +1,11 @@
-//! What replicas of a group tell each other. The frames that entries describe travel beside them.
+//! Raft messages and their wire format. The frames that entries describe are sent alongside the message.
 
 use raft::CAMPAIGN_TRANSFER;
 use raft::prelude::{Entry, Message as RaftMessage, MessageType};
 
 use crate::entry::{DESCRIPTOR_BYTES, Descriptor, EntryHead};
 
-/// A message from one replica to another of the same group. What a field means depends on the kind; 0 where it has no meaning.
+/// A message between two replicas of a group. The meaning of a field depends on the kind, and unused fields are 0.
 ///
 /// ```text
 /// kind u8 | is_rejected u8 | 2 bytes of 0 | entries_count u32 | term u64 | index u64 | index_term u64
@@ -14,63 +14,71 @@ use crate::entry::{DESCRIPTOR_BYTES, Descriptor, EntryHead};
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
-    /// What is asked or answered.
+    /// The type of request or response.
     pub kind: MessageKind,
-    /// An answer that refuses.
+    /// True in a response that rejects the request.
     pub is_rejected: bool,
-    /// The term of the sender, or the one that it stands for.
+    /// The sender's term, or the term for which it campaigns.
     pub term: u64,
-    /// The entry before [`Message::entries`]; the last that the sender has, or takes for the same.
+    /// The index before [`Message::entries`] (`prevLogIndex`), the sender's last index (`lastLogIndex`), or the last
+    /// index at which the sender's log matches the leader's.
     pub index: u64,
-    /// The term of that entry. In a [`MessageKind::Beat`]: the term of the entry at `commit`, or 0 if it is omitted.
+    /// The term of the entry at `index`. In a [`MessageKind::Heartbeat`], the term of the entry at `commit`, or 0 if it
+    /// is omitted.
     pub index_term: u64,
-    /// The highest index that the sender knows to be committed.
+    /// The sender's commit index.
     pub commit: u64,
-    /// The term of that entry, where somebody may learn from it. Where the consensus has no use for it, it says something else, or 0:
+    /// The term of the entry at `commit`, if the recipient can use it. Kinds for which Raft does not need this field
+    /// reuse it:
     ///
-    /// - [`MessageKind::Appended`], [`MessageKind::Heard`]: how short of room the sender's log is;
-    /// - [`MessageKind::Append`]: 1 asks for the last of that room;
-    /// - [`MessageKind::Beat`]: the last entry that all replicas have.
+    /// - [`MessageKind::AppendEntriesResponse`], [`MessageKind::HeartbeatResponse`]: the disk pressure of the sender's
+    ///   log.
+    /// - [`MessageKind::AppendEntries`]: 1 requests the use of the follower's reserved space.
+    /// - [`MessageKind::Heartbeat`]: the highest index that is replicated on all replicas.
     pub commit_term: u64,
-    /// Of a refusal: where the logs may be the same. Of [`MessageKind::Beat`] and its answer: the number that was given to
-    /// [`crate::Replica::confirm`], or 0. Of [`MessageKind::Vote`]: 1 when the leader wants it, so that nobody stays true to it. Of
-    /// [`MessageKind::AskTerm`] and its answer: which question it is.
+    /// An extra value that depends on the kind:
+    ///
+    /// - A rejection: the highest index at which the logs may match.
+    /// - [`MessageKind::Heartbeat`] and its response: the request number passed to [`crate::Replica::read_index`], or
+    ///   0.
+    /// - [`MessageKind::RequestVote`]: 1 during a leadership transfer, so that voters disregard the current leader.
+    /// - [`MessageKind::RequestTerm`] and its response: the ID of the rejoin attempt.
     pub hint: u64,
-    /// The entries behind `index`, without a gap.
+    /// Contiguous entries that start at `index + 1`.
     pub entries: Vec<EntryHead>,
 }
 
-/// What a message is about.
+/// The type of a [`Message`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MessageKind {
-    /// Entries of the leader.
+    /// The leader replicates entries to a follower.
     Append = 1,
-    /// They are durable here.
+    /// The follower has persisted the entries, or rejects them.
     Appended = 2,
-    /// The sender stands for election.
+    /// A candidate requests a vote.
     Vote = 3,
-    /// It gets this replica's vote.
+    /// The voter grants or denies its vote.
     Voted = 4,
-    /// The sender asks whether it would be elected.
+    /// A pre-candidate checks whether it could win an election (Ongaro's dissertation, section 9.6).
     PreVote = 5,
-    /// It would.
+    /// The voter grants or denies its pre-vote.
     PreVoted = 6,
-    /// The leader is there.
+    /// The leader's periodic heartbeat.
     Beat = 7,
-    /// It was heard.
+    /// The follower acknowledges a heartbeat.
     Heard = 8,
-    /// The leader has no entries up to this index any more, and the other replica seems to lack some of them.
+    /// The leader has compacted its log up to `index`, and the follower appears to need some of those entries.
     Behind = 9,
-    /// The leader wants the other replica to stand for election at once, since it stops.
+    /// Leadership transfer: the recipient must start an election immediately.
     Stand = 10,
-    /// The sender has forgotten what it had promised, and wants to know the term of the other replica.
+    /// A rejoining replica, which has lost its hard state, requests the recipient's current term.
     AskTerm = 11,
-    /// That term.
+    /// The response to [`MessageKind::RequestTerm`], with the sender's current term.
     Term = 12,
 }
 
-/// Bytes that are no message.
+/// The bytes are not a valid [`Message`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MalformedMessage;
 
@@ -84,27 +92,27 @@ impl MessageKind {
         (Self::PreVoted, MessageType::MsgRequestPreVoteResponse),
         (Self::Beat, MessageType::MsgHeartbeat),
         (Self::Heard, MessageType::MsgHeartbeatResponse),
-        // What the kernel would send instead is all that the entries have done: that is the engine's.
+        // The engine transfers snapshots itself, so this message carries no snapshot data.
         (Self::Behind, MessageType::MsgSnapshot),
         (Self::Stand, MessageType::MsgTimeoutNow),
-        // The kernel knows nothing of these, and never sends what stands for them.
+        // raft-rs has no equivalent of these two kinds. They map to local message types that it never sends.
         (Self::AskTerm, MessageType::MsgHup),
         (Self::Term, MessageType::MsgBeat),
     ];
 }
 
 impl Message {
-    /// One that says nothing beyond its kind.
+    /// Returns a message with the given kind and term, and all other fields empty.
     #[must_use]
     pub const fn new(kind: MessageKind, term: u64) -> Self {
         let (index, index_term, commit, commit_term, hint) = (0, 0, 0, 0, 0);
         Self { kind, is_rejected: false, term, index, index_term, commit, commit_term, hint, entries: Vec::new() }
     }
 
-    /// Its bytes for a peer.
+    /// Encodes the message for a peer.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let count = u32::try_from(self.entries.len()).expect("a message is bounded by its bytes");
+        let count = u32::try_from(self.entries.len()).expect("the message size limit bounds the entry count");
         let mut out = Vec::with_capacity(HEAD_BYTES + self.entries.len() * ENTRY_BYTES);
         out.extend([self.kind as u8, u8::from(self.is_rejected), 0, 0]);
         out.extend(count.to_le_bytes());
@@ -118,10 +126,11 @@ impl Message {
         out
     }
 
-    /// Reads it back.
+    /// Decodes a message from a peer.
     ///
     /// # Errors
-    /// When the bytes are no message of this version.
+    ///
+    /// [`MalformedMessage`] if the bytes are not a valid message of this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, MalformedMessage> {
         let (head, entries) = bytes.split_at_checked(HEAD_BYTES).ok_or(MalformedMessage)?;
         let u64_at = |bytes: &[u8], at: usize| bytes[at..].first_chunk().map_or(0, |field| u64::from_le_bytes(*field));
@@ -157,7 +166,7 @@ impl Message {
             context => context.first_chunk().map_or(0, |number| u64::from_le_bytes(*number)),
         };
         Self {
-            kind: asked.expect("nothing else is asked for").0,
+            kind: asked.expect("raft-rs sends only the listed message types").0,
             is_rejected: message.reject,
             term: message.term,
             index: message.index,
@@ -197,7 +206,7 @@ impl Message {
     }
 }
 
-/// An entry as raft knows it: the descriptor is its data.
+/// Converts a header to a raft-rs entry whose data is the encoded descriptor.
 pub(crate) fn entry_of(&EntryHead { term, index, descriptor }: &EntryHead) -> Entry {
     let data = descriptor.map_or_else(Vec::new, |descriptor| descriptor.encode().to_vec());
     Entry { term, index, data: data.into(), ..Entry::default() }
@@ -205,7 +214,7 @@ pub(crate) fn entry_of(&EntryHead { term, index, descriptor }: &EntryHead) -> En
 
 pub(crate) fn head_of(entry: &Entry) -> EntryHead {
     let descriptor = Some(&entry.data).filter(|data| !data.is_empty());
-    let descriptor = descriptor.map(|data| Descriptor::decode(data).expect("entries carry what `propose` gave them"));
+    let descriptor = descriptor.map(|data| Descriptor::decode(data).expect("entry data is a descriptor encoded by `propose`"));
     EntryHead { term: entry.term, index: entry.index, descriptor }
 }
 
@@ -227,7 +236,7 @@ pub(crate) mod tests {
         ) -> Message {
             let [term, index, index_term, commit, commit_term, hint] = fields;
             let kind = MessageKind::ALL[kind].0;
-            // There it only says whether the leader wants the election.
+            // In a RequestVote, the hint is only the leadership transfer flag.
             let hint = if kind == MessageKind::Vote { hint.min(1) } else { hint };
             let index = index.min(u64::MAX - 9);
             let entries = (1..).zip(entries).map(|(behind, (term, frames_count))| {

@@ -1,8 +1,10 @@
-//! One replica of a group, and the only place that knows the raft kernel. It is told what happens, and asked what to do about it
-//! until it has nothing more to say.
+//! One replica of a Raft group. This is the only interface to raft-rs.
 //!
-//! The order of durability is in the types: [`Output::Persist`] has to be in one extent; only its number, told back by
-//! [`Replica::persisted`], sends what depends on it.
+//! The caller reports events (proposals, messages, completed writes, time) and then calls [`Replica::poll`] until it
+//! returns `None`.
+//!
+//! The interface enforces Raft's persistence order. The caller must write each [`Output::Persist`] in a single extent.
+//! Messages that depend on the write are released only when the caller passes its number to [`Replica::on_persisted`].
 
 mod amends;
 mod heartbeat;
@@ -19,39 +21,42 @@ use crate::log::LogView;
 use crate::message::{Message, MessageKind, entry_of, head_of};
 use amends::Amends;
 
-/// Who takes part in a group. Never given again: a replica that lost its disk is another one.
+/// The ID of a replica. IDs are never reused: a node that has lost its disk gets a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaId(pub u64);
 
-/// Who votes in the groups of a node, and which of them the node is.
+/// The membership of a node's groups, and the node's own role in them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voters {
-    /// This node's replicas.
+    /// The ID of this node's replicas.
     pub me: ReplicaId,
-    /// All that have a replica, this one included.
+    /// All voters and learners, including this node.
     pub all: Vec<ReplicaId>,
-    /// Those of them that get all there is, and have no vote: they are new, and nobody may wait for them yet.
+    /// New members that receive all entries, but do not vote or count towards a quorum.
     pub learners: Vec<ReplicaId>,
-    /// Entries of each group that are remembered behind their end at most, for those who are behind. What they lack beyond is copied.
+    /// Maximum number of applied entries that each group retains for lagging followers. A follower that is further
+    /// behind installs a snapshot.
     pub entries_kept: usize,
-    /// This node has taken the place of one that is lost for good, and begins with nothing. Until it has what that one had promised, its
-    /// replicas neither vote nor stand: see [`Replica::is_mute`].
+    /// This node replaces a permanently lost node and starts empty. Its replicas neither vote nor campaign until they
+    /// have all that the lost node may have acknowledged. See [`Replica::is_non_voting`].
     pub is_newcomer: bool,
-    /// A part of this node's log is damaged. Until it has again what was in it, its replicas neither vote nor stand.
+    /// This node has lost part of its log, for example to corruption. Its replicas neither vote nor campaign until they
+    /// have caught up.
     pub has_lost: bool,
-    /// This node was alone, and others may not know yet that they have a vote. So it has to be able to lead: they get only what is durable
-    /// here, or else they could have more than this node after a crash, and would not vote for it.
+    /// This node used to be the only voter, and the others may not know yet that they are voters, so it must remain
+    /// electable. It therefore sends entries only after persisting them. Otherwise the others could have longer logs
+    /// after a crash and would deny it their votes.
     pub is_first: bool,
 }
 
 impl Voters {
-    /// A node that has no peers.
+    /// Returns the configuration of a single node without peers.
     #[must_use]
     pub fn sole() -> Self {
         Self { entries_kept: 0, ..Self::of(SOLE, vec![SOLE]) }
     }
 
-    /// This node and others.
+    /// Returns the default configuration for node `local_id` in a cluster of `members`.
     #[must_use]
     pub const fn of(me: ReplicaId, all: Vec<ReplicaId>) -> Self {
         Self {
@@ -65,19 +70,19 @@ impl Voters {
         }
     }
 
-    /// Whether it has none.
+    /// Returns whether this node has no peers.
     #[must_use]
     pub const fn is_sole(&self) -> bool {
         self.all.len() == 1
     }
 
-    /// Whether nobody else has a vote: what this node has durable is committed.
+    /// Returns whether this node is the only voter, in which case every entry that it has persisted is committed.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.voting().eq([self.me])
     }
 
-    /// The voter behind this one, in a circle without this node.
+    /// Returns the voter after `current` in circular order, skipping this node.
     #[must_use]
     pub fn next_voting(&self, of: ReplicaId) -> ReplicaId {
         let all: Vec<_> = self.voting().collect();
@@ -86,100 +91,103 @@ impl Voters {
         behind.find(|voter| *voter != self.me).unwrap_or(of)
     }
 
-    /// Those who have a vote, in order.
+    /// Returns the voters in order.
     pub fn voting(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.all.iter().copied().filter(|id| !self.learners.contains(id))
     }
 }
 
-/// What a log said of a group: where it left off.
+/// The Raft state of a group as recovered from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// The promises.
+    /// The last persisted hard state.
     pub hard_state: HardState,
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub applied_term: u64,
-    /// What lies behind it, in order: written, and not known to be committed. Entries before may lead it, without a gap: replicas that
-    /// are behind can have them.
+    /// The persisted entries after `applied_index`, in order, which are not known to be committed. They may be preceded
+    /// contiguously by applied entries, which lagging followers can then receive.
     pub entries: Vec<EntryHead>,
 }
 
-/// What to do.
+/// An action that the caller of [`Replica::poll`] must take.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Make this durable.
+    /// Persist entries and hard state.
     Persist(Persist),
-    /// Tell a peer. It may get lost.
+    /// Send a message to a peer. Delivery need not be reliable.
     Send(ReplicaId, Message),
-    /// A quorum has all entries up to this index. That this replica has them durably is not said.
+    /// The commit index has advanced to this value. The entries are not necessarily durable on this replica.
     Committed(u64),
-    /// It led when a quorum heard of the question with this number: see [`Replica::confirm`].
+    /// A quorum has confirmed this replica's leadership for the ReadIndex request with this number. See
+    /// [`Replica::read_index`].
     Confirmed(u64),
-    /// This replica lacks entries that the leader does not have any more. All that they have done has to be copied, from this leader or
-    /// another; then there is a [`Replica::behind_copy`]. Said again and again until then.
+    /// This replica needs entries that the given leader has compacted. The caller must install a snapshot, from this
+    /// leader or a later one, and then call [`Replica::after_snapshot`]. The output repeats until then.
     Lacks(ReplicaId),
 }
 
-/// What has to be durable, in one extent, before the number is told to [`Replica::persisted`].
+/// State that must be made durable, in a single extent, before the caller passes `number` to [`Replica::on_persisted`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Persist {
-    /// Tell it back.
+    /// Sequence number of this write.
     pub number: u64,
-    /// In order. The first may have the index of one that is there already: then that and all behind it never was.
+    /// New entries, in order. If the first index already exists in the log, they replace that entry and all later ones.
     pub entries: Vec<EntryHead>,
-    /// The promises as they stand. When term or vote changed they must be durable with this; the commit index may ride along.
+    /// The current hard state. A changed term or vote must be durable with this write. Persisting the commit index is
+    /// optional.
     pub hard_state: HardState,
 }
 
-/// A proposal was made to a replica that does not lead.
+/// The proposal was rejected because the replica is not the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotLeader;
 
-/// A peer said what no replica of this group would say. Nothing was done about it.
+/// A peer sent a message that no correct replica of this group would send. The message was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Implausible;
 
-/// One group's replica on this node.
+/// This node's replica of one Raft group.
 pub struct Replica {
     node: RawNode<LogView>,
-    /// What has to be durable, and what follows from it, in order.
+    /// Outstanding raft-rs `Ready` batches, oldest first.
     waiting: VecDeque<Waiting>,
     sends: VecDeque<(ReplicaId, Message)>,
-    /// The last question that was answered, until that is told.
+    /// The highest confirmed ReadIndex request number that `poll` has not yet returned.
     confirmed: Option<u64>,
-    /// See [`Output::Lacks`].
+    /// See [`Output::SnapshotNeeded`].
     lacks: Option<ReplicaId>,
-    /// See [`Voters::entries_kept`].
+    /// See [`ReplicaConfig::retained_entries_max`].
     entries_kept: usize,
     /// See [`Replica::retain_after`].
     retained_after: Option<u64>,
-    /// All replicas have the entries up to this one, as the last beat said.
+    /// The highest index that is replicated on all replicas, as of the last heartbeat.
     everywhere: u64,
-    /// See [`Replica::is_mute`].
+    /// See [`Replica::is_non_voting`].
     is_mute: bool,
-    /// See [`Voters::has_lost`]: until it is in a term that forgotten promises are not about.
+    /// Set from the loss of state until the replica has moved to a term that its lost votes cannot affect. See
+    /// [`ReplicaConfig::has_lost_state`].
     amends: Option<Amends>,
     /// See [`Replica::has_detected_lost_state`].
     has_detected_lost_state: bool,
-    /// For each follower, the highest index up to which this replica has asked it to install a snapshot.
+    /// For each follower, the highest index at which this replica has requested a snapshot install.
     snapshot_indexes: BTreeMap<ReplicaId, u64>,
-    /// See [`Voters::is_first`].
+    /// See [`ReplicaConfig::persist_before_send`].
     is_first: bool,
-    /// Told to be committed.
+    /// The last commit index returned by `poll`.
     committed: u64,
-    /// Term and vote that were handed out to be persisted.
+    /// The last term and vote that were output for persistence.
     promised: (u64, u64),
-    /// 0 before the first.
+    /// Time of the next tick in microseconds, or 0 before the first call to `tick`.
     next_tick_us: u64,
 }
 
-/// One step of the kernel.
+/// A raft-rs `Ready` batch whose messages wait for persistence.
 #[derive(Debug)]
 struct Waiting {
     number: u64,
-    /// It has to be durable; else it only comes behind what has to be.
+    /// True if the batch needs a write of its own. Otherwise it only waits for earlier batches.
     is_persisted: bool,
     messages: Vec<RaftMessage>,
 }
@@ -200,26 +208,29 @@ impl fmt::Debug for Replica {
 }
 
 impl Replica {
-    /// The only voter of a group, that goes on where its log left off.
+    /// Returns the only replica of a group, resuming from recovered state.
     ///
     /// # Panics
-    /// When `restored` contradicts itself, which only a bug in recovery can cause.
+    ///
+    /// If `restored` is inconsistent, which only a bug in recovery can cause.
     #[must_use]
     pub fn sole(restored: Restored) -> Self {
         Self::new(&Voters::sole(), restored)
     }
 
-    /// One of several voters.
+    /// Returns a replica with the given membership, resuming from recovered state.
     ///
     /// # Panics
-    /// When it is not one of them, or `restored` contradicts itself.
+    ///
+    /// If this node is not a member, or `restored` is inconsistent.
     #[must_use]
     pub fn new(voters: &Voters, restored: Restored) -> Self {
         let Voters { me, ref all, ref learners, entries_kept, is_newcomer, has_lost, is_first } = *voters;
-        assert!(all.contains(&me), "a replica is a voter of its group");
+        assert!(all.contains(&me), "a replica must be a member of its group");
         let Restored { hard_state, applied_index, applied_term, entries } = restored;
         let (last_index, last_term) = entries.last().map_or((applied_index, applied_term), |e| (e.index, e.term));
-        // Of the first that leads the rest only the term is needed: whoever lacks it as well needs more than this log has.
+        // If applied entries are included, the first becomes the compaction point and only its term is kept. A follower
+        // that also needs that entry must install a snapshot.
         let (known, entries) = match entries.split_first() {
             Some((first, rest)) if first.index <= applied_index => ((first.index, first.term), rest),
             _ => ((applied_index, applied_term), &entries[..]),
@@ -228,7 +239,7 @@ impl Replica {
         let mut raft_state = raft::prelude::HardState::default();
         raft_state.set_term(hard_state.term);
         raft_state.set_vote(hard_state.vote);
-        // The last hard state in the log may be older than a checkpoint, or tell of entries that were cut off with damage.
+        // The last persisted commit index may be older than the checkpoint, or refer to entries lost to corruption.
         raft_state.set_commit(hard_state.commit.clamp(applied_index, last_index));
         let learners = learners.iter().map(|learner| learner.0).collect();
         let members =
@@ -243,11 +254,11 @@ impl Replica {
             max_election_tick: 2 * ELECTION_TICKS,
             applied: applied_index,
             max_size_per_msg: 1 << 20,
-            // What a replica has to hold of those it cannot write yet.
+            // Bounds the messages that a follower must buffer while it cannot write.
             max_inflight_msgs: 32,
             pre_vote: true,
             check_quorum: true,
-            // Others hear of it with the next entry or beat. See `tell_commits_at_once`.
+            // Followers learn the commit index from the next AppendEntries or heartbeat. See `enable_commit_broadcast`.
             skip_bcast_commit: true,
             ..Config::default()
         };
@@ -279,17 +290,19 @@ impl Replica {
         self.is_alone() && self.node.store().members().learners.is_empty()
     }
 
-    /// See [`Voters::is_alone`].
+    /// See [`ReplicaConfig::is_only_voter`].
     fn is_alone(&self) -> bool {
         self.node.store().members().voters == [self.node.raft.id]
     }
 
-    /// What it was restored with is durable here, or will be before anybody hears of it: whoever found it sees to that.
+    /// Reports that the recovered entries are durable, or that the caller will sync them before exposing their effects.
     ///
-    /// The only voter of a group is a quorum, so all of it is committed by that, though it be of earlier terms and the next one
-    /// have no entry yet. Raft counts no replicas for entries of earlier terms (section 5.4.2) because of the other voters: one
-    /// without such an entry may still win an election and put its own in the place. Here nobody else can win, and whoever
-    /// leads next has this very log. Among several voters this commits nothing: an entry of a leader's own term has to.
+    /// A sole voter is a quorum, so this commits all of its entries, even if they are from earlier terms and the new
+    /// term has no entry yet. Raft does not commit entries of earlier terms by counting replicas (Raft paper, section
+    /// 5.4.2), because another voter could win an election and overwrite them. Here no other node can win, and the next
+    /// leader has this same log.
+    ///
+    /// With several voters this commits nothing. The leader must first commit an entry of its own term.
     pub fn restored_durable(&mut self) {
         if self.is_alone() {
             let log = &mut self.node.raft.raft_log;
@@ -297,63 +310,69 @@ impl Replica {
         }
     }
 
-    /// The others are told whenever entries are committed, and not only with the next entry or beat: when somebody waits for what they do
-    /// there. It costs two messages more for each of them.
+    /// Broadcasts each new commit index immediately instead of with the next AppendEntries or heartbeat.
+    ///
+    /// Use this when a client waits for followers to apply an entry. It costs two more messages per follower.
     pub fn tell_commits_at_once(&mut self) {
         self.node.skip_bcast_commit(false);
     }
 
-    /// Stands for election at once. The only voter has won when this returns.
+    /// Starts an election immediately. A sole voter is the leader when this returns.
     pub fn stand(&mut self) {
         self.node.campaign().expect("a restored voter may campaign");
         self.choose_timeout();
     }
 
-    /// Whether this replica orders entries.
+    /// Returns whether this replica is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Who orders entries, as far as this replica knows.
+    /// Returns the current leader, if this replica knows it.
     #[must_use]
     pub fn leader(&self) -> Option<ReplicaId> {
         Some(ReplicaId(self.node.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID)
     }
 
-    /// Whether it has no say yet, since it is a learner, or since it has taken the place of one that is lost: what that one had made
-    /// durable may be on no more than one disk less than a quorum, and with a vote from here somebody without it could win.
+    /// Returns whether this replica must not vote, because it is a learner, replaces a lost node or has lost state.
     ///
-    /// Whoever leads now was elected without the lost one and without this one, by a quorum of the others: so he has all that was
-    /// committed, and so has whoever has an entry of his term. The leader himself has to be heard, since he alone knows who votes.
+    /// Entries that the lost node acknowledged may now be on one disk fewer than a quorum. A vote from this replica
+    /// could then elect a candidate without them.
+    ///
+    /// The current leader was elected by a quorum that included neither the lost node nor this replica, so it has all
+    /// committed entries. Any replica with an entry of the leader's term has them too. Voting therefore resumes once
+    /// such an entry is durable here. A message from the leader itself is also required, because only the leader knows
+    /// the set of voters.
     #[must_use]
     pub fn is_mute(&self) -> bool {
         self.is_mute || !self.node.raft.promotable()
     }
 
-    /// The term of this replica, durable or not.
+    /// Returns the current term, which may not be durable yet.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    /// The last entry, whether it is committed or not.
+    /// Returns the index of the last entry, committed or not.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
 
-    /// The promises as they stand.
+    /// Returns the current hard state.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         let hs = self.node.raft.hard_state();
         HardState { term: hs.term, vote: hs.vote, commit: hs.commit }
     }
 
-    /// Proposes the next entry.
+    /// Proposes a new entry.
     ///
     /// # Errors
-    /// When this replica does not lead.
+    ///
+    /// [`NotLeader`] if this replica is not the leader.
     pub fn propose(&mut self, descriptor: Descriptor) -> Result<(), NotLeader> {
         if !self.is_leader() {
             return Err(NotLeader);
@@ -361,31 +380,41 @@ impl Replica {
         self.node.propose(Vec::new(), descriptor.encode().to_vec()).map_err(|_| NotLeader)
     }
 
-    /// Asks another replica to lead, which has to have all entries ([`Replica::lag`]): it wins only if none is proposed meanwhile. The
-    /// question may be lost; ask again while [`Replica::is_leader`]. `hint` goes with it: what it means is up to who calls this.
+    /// Starts a leadership transfer by sending TimeoutNow (Ongaro's dissertation, section 3.10).
+    ///
+    /// The transferee must have all entries ([`Replica::lag`]), and wins only if none is proposed in the meantime. The
+    /// message may be lost, so retry while [`Replica::is_leader`] holds. `hint` is an opaque value that is sent with
+    /// the message.
     pub fn hand_over(&mut self, to: ReplicaId, hint: u64) {
         let stand = Message { hint, ..Message::new(MessageKind::Stand, self.term()) };
         self.sends.push_back((to, stand));
     }
 
-    /// Entries that another replica is not known to have durable. None when this one does not lead.
+    /// Returns the number of entries that `follower` is not known to have persisted, or `None` if this replica is not
+    /// the leader.
     #[must_use]
     pub fn lag(&self, of: ReplicaId) -> Option<u64> {
         let progress = self.node.raft.prs().get(of.0).filter(|_| self.is_leader())?;
         Some(self.last_index().saturating_sub(progress.matched))
     }
 
-    /// Asks the others whether this replica still leads, since one that was deposed may not know. Numbers grow from 1 on, and an answer
-    /// to one is as good for those before. It takes a leader that has committed an entry of its own term.
+    /// Starts a ReadIndex round, which confirms with a quorum that this replica is still the leader (Ongaro's
+    /// dissertation, section 6.4).
+    ///
+    /// Request numbers start at 1 and increase. Confirming a number also confirms all lower ones. The leader must have
+    /// committed an entry of its own term.
     pub fn confirm(&mut self, number: u64) {
-        assert!(number > 0, "0 is no question");
+        assert!(number > 0, "ReadIndex request numbers start at 1");
         self.node.read_index(number.to_le_bytes().to_vec());
     }
 
-    /// A peer says something. The frames of its entries have to be here before they can be made durable.
+    /// Processes a message from a peer. The caller must have received the frames of its entries before it can persist
+    /// them.
     ///
     /// # Errors
-    /// When that cannot be true: the peer lies, has lost its log, or is none of this group.
+    ///
+    /// [`InvalidMessage`] if the message is impossible: the peer is faulty, has lost its log or is not a member of this
+    /// group.
     pub fn receive(&mut self, now_us: u64, from: ReplicaId, message: Message) -> Result<(), Implausible> {
         self.count_time(now_us);
         let me = self.node.raft.id;
@@ -431,13 +460,14 @@ impl Replica {
         Ok(())
     }
 
-    /// The leader goes on behind what it says if this replica has that durably, and cannot if it has not.
+    /// Handles SnapshotNeeded. If the log is durable up to the leader's compaction point, acknowledges that so that
+    /// replication resumes. If the log does not match there, requests a snapshot.
     fn told_behind(&mut self, leader: ReplicaId, message: &Message) {
         let log = &self.node.raft.raft_log;
         if message.term != self.term() || self.is_leader() {
             return;
         }
-        // Whoever leads has all that is committed.
+        // Committed entries always match the leader's (Leader Completeness).
         let is_same = log.committed >= message.index || log.match_term(message.index, message.index_term);
         let has = log.committed.max(message.index).min(log.persisted);
         self.lacks = (!is_same).then_some(leader);
@@ -448,7 +478,8 @@ impl Replica {
         }
     }
 
-    /// The kernel takes the word of its peers, and ends the process where it makes no sense. Messages of earlier terms are past.
+    /// Returns whether the message is safe to pass to raft-rs, which trusts its peers and panics on impossible input.
+    /// Messages of earlier terms are stale and harmless.
     fn is_plausible(&self, message: &Message) -> bool {
         let (raft, log) = (&self.node.raft, &self.node.raft.raft_log);
         let Message { kind, term, index, index_term, hint, is_rejected, ref entries, .. } = *message;
@@ -459,7 +490,8 @@ impl Replica {
             _ if term < raft.term => true,
             MessageKind::Append => {
                 let is_in_order = entries.iter().try_fold(index_term, |last, e| (last <= e.term).then_some(e.term));
-                // A leader has all that is committed, so it has no earlier term behind that.
+                // The leader has all committed entries, so the terms after the commit index cannot be lower than the
+                // term at it.
                 let committed_term = log.term(log.committed).unwrap_or(0);
                 is_in_order.is_some_and(|last| last <= term) && (index < log.committed || index_term >= committed_term)
             }
@@ -484,7 +516,7 @@ impl Replica {
         }
     }
 
-    /// All that was handed out up to `number` is durable here.
+    /// Reports that every [`Persist`] up to and including `number` is durable.
     pub fn persisted(&mut self, number: u64) {
         let mut last = None;
         while self.waiting.front().is_some_and(|step| step.number <= number || !step.is_persisted) {
@@ -497,18 +529,18 @@ impl Replica {
         }
     }
 
-    /// The state machine has applied all entries up to `index`.
+    /// Reports that the state machine has applied all entries up to `index`.
     pub fn applied(&mut self, index: u64) {
         let log = &self.node.raft.raft_log;
-        // Others may have made it durable first, and the kernel wants to hear of it in its own order.
+        // A quorum may persist an entry before this replica does, but raft-rs requires `applied <= persisted`.
         let index = index.min(log.persisted).max(log.applied);
         self.node.advance_apply_to(index);
         let kept_count = self.kept_count(index) as u64;
         self.node.mut_store().truncate_to(index.saturating_sub(kept_count));
     }
 
-    /// Another replica needs the entry with this index, and what that did is not in the log any more: it has to copy the group
-    /// ([`Output::Lacks`]), and is told so at the next beat.
+    /// Reports that follower `to` needs the entry at `index`, whose frames are no longer in the shard's log. The next
+    /// tick sends it SnapshotNeeded (see [`Output::SnapshotNeeded`]).
     pub fn has_lost(&mut self, index: u64, to: ReplicaId) {
         if index <= self.node.raft.raft_log.applied {
             let log = self.node.mut_store();
@@ -517,7 +549,8 @@ impl Replica {
         }
     }
 
-    /// Another replica had better copy the group than get the entries that are applied here, if it lacks any of them.
+    /// Directs follower `to` to install a snapshot, instead of replaying entries, if it is missing any entry that is
+    /// applied here.
     pub fn leave_behind(&mut self, to: ReplicaId) {
         let log = &self.node.raft.raft_log;
         let lacks = self.lag(to).is_some_and(|lag| lag > log.last_index() - log.applied);
@@ -526,14 +559,15 @@ impl Replica {
         }
     }
 
-    /// Asks a follower to install a snapshot unless it has the entry at `index`.
+    /// Sends SnapshotNeeded, which makes a follower install a snapshot unless it has the entry at `index`.
     fn request_snapshot(&mut self, to: ReplicaId, index: u64, index_term: u64) {
         let highest = self.snapshot_indexes.entry(to).or_default();
         *highest = index.max(*highest);
         self.sends.push_back((to, Message { index, index_term, ..Message::new(MessageKind::Behind, self.term()) }));
     }
 
-    /// Counts the time that has passed for who follows, but stands for no election: what somebody says now may be that he leads.
+    /// Advances a follower's election timer without starting an election, because the message being processed may come
+    /// from the leader.
     fn count_time(&mut self, now_us: u64) {
         if self.is_leader() || self.next_tick_us == 0 || now_us < self.next_tick_us {
             return;
@@ -545,7 +579,8 @@ impl Replica {
         raft.election_elapsed = elapsed.min(raft.randomized_election_timeout() - 1).max(raft.election_elapsed);
     }
 
-    /// When it wants to be woken, as things are; a sole voter waits for nobody.
+    /// Returns the time of the next required [`Replica::tick`] in microseconds, or `None` for a single node, which
+    /// needs no timers.
     #[must_use]
     pub fn next_wake_us(&self) -> Option<u64> {
         if self.is_sole() {
@@ -562,13 +597,13 @@ impl Replica {
         Some(self.next_tick_us + ticks * TICK_US)
     }
 
-    /// Time passes. Returns when it wants to be called again.
+    /// Advances the election and heartbeat timers to `now_us`. Returns the time of the next required call.
     pub fn wake(&mut self, now_us: u64) -> Option<u64> {
         if self.is_sole() {
             return None;
         }
         if self.is_alone() && !self.is_leader() {
-            // Nobody else could.
+            // No other node can become the leader.
             self.stand();
         }
         let next_us = (now_us / TICK_US + 1) * TICK_US;
@@ -576,12 +611,12 @@ impl Replica {
             self.next_tick_us = next_us;
             self.ask_for_terms(now_us);
         }
-        // Who was not called for long has missed no more than an election.
+        // After a long pause, replay at most one election timeout's worth of ticks.
         for _ in 0..2 * ELECTION_TICKS {
             if self.next_tick_us > now_us {
                 break;
             }
-            // What a node leads beats at the same time, so that others wake up once for all of it.
+            // Align the heartbeats of all groups that this node leads, so that a follower wakes once for all of them.
             let ticks = match (self.is_leader(), self.next_tick_us / TICK_US % BEAT_TICKS as u64) {
                 (true, 0) => BEAT_TICKS,
                 (true, _) => 0,
@@ -591,7 +626,7 @@ impl Replica {
             let is_mute = self.is_mute();
             let raft = &mut self.node.raft;
             if is_mute && raft.election_elapsed + 1 >= ELECTION_TICKS {
-                // Nobody leads, as far as it has heard, and it does not stand.
+                // The election timeout has elapsed. A non-voting replica forgets the leader instead of campaigning.
                 raft.become_follower(raft.term, raft::INVALID_ID);
                 self.ask_for_terms(now_us);
             } else {
@@ -599,7 +634,7 @@ impl Replica {
                     self.node.tick();
                 }
                 if self.is_leader() {
-                    // Else it would look for its quorum after two beats at times, instead of three.
+                    // Otherwise CheckQuorum would sometimes run after two heartbeats instead of three.
                     self.node.raft.election_elapsed -= self.node.raft.election_elapsed % BEAT_TICKS;
                 }
             }
@@ -612,7 +647,7 @@ impl Replica {
         self.next_wake_us()
     }
 
-    /// Tells those who lack what is not here any more.
+    /// Sends SnapshotNeeded to the followers that need compacted entries.
     fn tell_behind(&mut self) {
         let lacking = self.node.mut_store().take_lacking();
         if !self.is_leader() {
@@ -624,7 +659,7 @@ impl Replica {
         }
     }
 
-    /// What to do next, if anything.
+    /// Returns the next action for the caller, if there is one.
     pub fn poll(&mut self) -> Option<Output> {
         loop {
             if let Some((to, message)) = self.sends.pop_front() {
@@ -642,7 +677,7 @@ impl Replica {
             if let Some(leader) = self.lacks.take() {
                 return Some(Output::Lacks(leader));
             }
-            // All entries that there are have been handed out by now.
+            // All entries have been output for persistence at this point.
             let committed = self.node.raft.raft_log.committed;
             if committed == self.committed {
                 return None;
@@ -652,7 +687,7 @@ impl Replica {
         }
     }
 
-    /// Whether the kernel has something that cannot wait. That more is committed goes along with the next step.
+    /// Returns whether raft-rs has urgent work. A change of the commit index alone waits for the next `Ready`.
     fn has_step(&self) -> bool {
         let raft = &self.node.raft;
         !raft.raft_log.unstable_entries().is_empty()
@@ -686,7 +721,8 @@ impl Replica {
         let entries: Vec<_> = entries.iter().map(head_of).collect();
         let mut hard_state = self.hard_state();
         if let Some(first) = entries.first() {
-            // A crash may keep this and lose them, and then others would be taken for committed that are still in their place.
+            // A crash may persist the hard state but lose the entries. The old entries at those indexes must not then
+            // appear committed.
             hard_state.commit = hard_state.commit.min(first.index - 1);
         }
         Some(Persist { number, entries, hard_state })
@@ -703,27 +739,30 @@ impl Replica {
         }
     }
 
-    /// The kernel draws a timeout by lot whenever it begins anew. Here nothing is random: another one follows from who and when,
-    /// so that two replicas that stood at once do so again only by chance.
+    /// Replaces the random election timeout of raft-rs with a hash of the term and replica ID. This keeps the replica
+    /// deterministic, while a split vote still repeats only by chance.
     fn choose_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let lot = (raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ raft.id.wrapping_mul(0xd6e8_feb8_6659_fd93)) >> 40;
-        let lot = usize::try_from(lot).expect("24 bits") % ELECTION_TICKS;
+        let lot = usize::try_from(lot).expect("a 24-bit value fits in usize") % ELECTION_TICKS;
         raft.set_randomized_election_timeout(ELECTION_TICKS + lot);
     }
 }
 
-/// The voter of a group that has no other.
+/// The replica ID of a single node.
 const SOLE: ReplicaId = ReplicaId(1);
-/// Time is counted in these.
+/// Length of a Raft tick in microseconds.
 const TICK_US: u64 = 25_000;
-/// Whoever hears of no leader for so long, or up to twice that, stands for election.
+/// Minimum election timeout in ticks. The actual timeout is up to twice as long.
 const ELECTION_TICKS: usize = 13;
-/// How often a leader says that it is there, to each of its replicas. It is all that an idle node does; a beat may be 200 ms late.
+/// Heartbeat interval in ticks. Heartbeats are an idle node's only work. One can be 200 ms late without causing an
+/// election.
 const BEAT_TICKS: usize = 5;
-/// See [`Voters::entries_kept`]: 80 bytes each. With those on their way they stay below a power of two, at which their ring would double.
+/// Default of [`ReplicaConfig::retained_entries_max`]. Each entry takes 80 bytes. Together with in-flight entries, the
+/// count stays below the power of two at which the ring buffer would double.
 const ENTRIES_KEPT: usize = 16_000;
-/// Elections that nobody here has heard of: more than a cluster holds in a lifetime, and far from the end of the numbers.
+/// Maximum amount by which a message's term may exceed the current term. It is more elections than a cluster ever
+/// holds, and far from overflow.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 #[cfg(test)]

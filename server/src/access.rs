@@ -1,8 +1,10 @@
-//! Who asks, and what they may do (s2-wire.md 1.1, 1.13; docs/access-tokens.md).
+//! Authentication and authorization with bearer tokens (docs/guides/access-tokens.md).
 //!
-//! Promise: once a token has ended (revoked, expired), nothing is begun for it any more: no request, no piece of a session,
-//! and of a request that began before, nothing that is asked of a shard ([`crate::store::Store::by`]). A request on a
-//! connection that has shown its token before costs a comparison of some bytes and one atomic load; the hash and the lookup happen once per connection and change of the set of tokens.
+//! Once a token is revoked or has expired, no new work starts for it: no request, no session message, and no shard
+//! operation of a request that is already running (see `ShardClient::authorized`).
+//!
+//! Each connection caches its last token, so a repeated token costs one byte comparison and one atomic load. The hash
+//! and the lookup run once per connection, and again after each change to the set of tokens.
 
 pub(crate) mod operation;
 pub(crate) mod page;
@@ -25,28 +27,28 @@ use subtle::ConstantTimeEq as _;
 
 use crate::clock::now_ms;
 
-/// What a front lets in. Clones are the same.
+/// Authenticates the requests of a worker. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Gate(Arc<Inner>);
 
 struct Inner {
     tokens: Arc<TokenDirectory>,
-    /// Whether a request without a token is refused.
+    /// If true, requests without a token are rejected.
     is_required: bool,
-    /// The root token of the settings.
+    /// The root token from the settings.
     root: Option<Arc<Grant>>,
 }
 
-/// What the caller of one request may do.
+/// The permissions of the client of one request.
 #[derive(Debug, Clone)]
 pub(crate) enum Access {
-    /// Everything: no token is needed here and none of ours was shown.
+    /// Unrestricted access: the server does not require a token, and the client did not present a Millrace token.
     Open,
-    /// What this token permits.
+    /// Access limited to the scope of this token.
     Token(Arc<Grant>),
 }
 
-/// What a connection has shown last, so that it is not looked up again.
+/// Per-connection cache of the last `Authorization` header and its lookup result.
 #[derive(Default)]
 pub(crate) struct Shown(RefCell<Option<Known>>);
 
@@ -57,25 +59,27 @@ struct Known {
 }
 
 impl Gate {
-    /// Lets in who shows one of `tokens` or `root`, and everybody else unless a token `is_required`.
+    /// Creates an authenticator that accepts `tokens` and `root`. It also accepts anonymous clients unless
+    /// `is_required` is set.
     #[must_use]
     pub(crate) fn new(tokens: Arc<TokenDirectory>, is_required: bool, root: Option<AccessToken>) -> Self {
         Self(Arc::new(Inner { tokens, is_required, root: root.map(|root| Arc::new(Grant::new(Arc::new(root)))) }))
     }
 
-    /// Whether a request without a token is refused.
+    /// Returns true if requests without a token are rejected.
     #[must_use]
     pub(crate) fn is_required(&self) -> bool {
         self.0.is_required
     }
 
-    /// The root token of the settings.
+    /// Returns the root token from the settings.
     #[must_use]
     pub(crate) fn root(&self) -> Option<&AccessToken> {
         self.0.root.as_deref().map(|root| &**root)
     }
 
-    /// The token of the log that shard 0 has to know when it issues another in the caller's name.
+    /// Returns the stored token that shard 0 must still know when it issues a new token on behalf of the client.
+    /// Returns `None` for open access and for the root token from the settings.
     #[must_use]
     pub(crate) fn issuer(&self, access: &Access) -> Option<Arc<AccessToken>> {
         match access {
@@ -85,19 +89,19 @@ impl Gate {
         }
     }
 
-    /// What becomes of the last token that may do everything.
+    /// Returns the policy for removing the last token that has full permissions.
     #[must_use]
     pub(crate) fn last_administrator(&self) -> LastAdministrator {
         if self.0.is_required && self.0.root.is_none() { LastAdministrator::Stays } else { LastAdministrator::MayGo }
     }
 
-    /// All committed access tokens.
+    /// Returns all committed access tokens.
     #[must_use]
     pub(crate) fn tokens(&self) -> &Arc<TokenDirectory> {
         &self.0.tokens
     }
 
-    /// What a request with these headers may do, as far as this node has heard.
+    /// Authenticates a request by its headers, against the tokens that this node currently knows.
     ///
     /// # Errors
     /// 401 `authn`.
@@ -106,7 +110,8 @@ impl Gate {
             return self.without("a token is required: send `Authorization: Bearer <access token>`");
         };
         let header = header.as_bytes();
-        // Read before the lookup: a change between the two is looked up again, not missed.
+        // Load the generation before the lookup, so that a concurrent change causes another lookup instead of being
+        // missed.
         let generation = self.0.tokens.generation();
         if let Some(known) = &*shown.0.borrow()
             && known.generation == generation
@@ -115,13 +120,14 @@ impl Gate {
             return checked(known.access.clone());
         }
         let Some(secret) = bearer(header) else {
-            return self.without("the header `authorization` must be `Bearer <access token>`");
+            return self.without("the `authorization` header must have the form `Bearer <access token>`");
         };
         let access = match self.find(&secret::hash(secret)) {
             Some(token) => Access::Token(token),
-            // Who shows what looks like a token of ours means it: a revoked one must not be let in as nobody.
+            // A secret in Millrace's format must be valid even on an open server. Otherwise a revoked token would get
+            // anonymous access.
             None if self.0.is_required || secret::looks_like_ours(secret) => {
-                return Err(authn("the access token is unknown, or was revoked"));
+                return Err(authn("the access token is unknown or has been revoked"));
             }
             None => Access::Open,
         };
@@ -129,12 +135,12 @@ impl Gate {
         checked(access)
     }
 
-    /// The token with this secret. A lookup by the hash tells a caller who measures its time something about hashes, and
-    /// nothing about secrets.
+    /// Returns the token with this secret hash. The timing of the lookup can leak information about hashes only, not
+    /// about secrets.
     pub(crate) fn find(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
         match &self.0.root {
             Some(root) if root.secret == *secret => Some(Arc::clone(root)),
-            // The one that was made once is not the root token any more, even before the log says so.
+            // A root token in the settings supersedes the generated one, even before the log records that.
             Some(_) => self.0.tokens.of_secret(secret).filter(|token| token.id.as_str() != ROOT_ID),
             None => self.0.tokens.of_secret(secret),
         }
@@ -146,10 +152,11 @@ impl Gate {
 }
 
 impl Access {
-    /// Of what the server does by itself, in nobody's name.
+    /// Access for internal operations, which run on behalf of no client.
     pub(crate) const OURS: Self = Self::Open;
 
-    /// Whether its token was revoked or has expired: a load, and the clock where the token expires.
+    /// Returns true if the token was revoked or has expired. Costs one atomic load, plus a clock read if the token has
+    /// an expiry time.
     #[must_use]
     pub(crate) fn has_ended(&self) -> bool {
         match self {
@@ -158,7 +165,7 @@ impl Access {
         }
     }
 
-    /// Whether this node would know if another one had revoked its token.
+    /// Returns true if this node is current enough to know of a revocation made on another node.
     #[must_use]
     pub(crate) fn is_sure(&self) -> bool {
         match self {
@@ -167,10 +174,10 @@ impl Access {
         }
     }
 
-    /// Refuses whose token has ended, or may have.
+    /// Checks that the token is known to be valid.
     ///
     /// # Errors
-    /// That its token has ended, or that this node is behind.
+    /// Fails if the token was revoked or has expired, or if this node lags too far behind to know.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         if self.has_ended() {
             Err(Rejected::TokenEnded.into())
@@ -181,7 +188,7 @@ impl Access {
         }
     }
 
-    /// When its token expires, in milliseconds since the Unix epoch.
+    /// Returns the expiry time of the token, in milliseconds since the Unix epoch.
     #[must_use]
     pub(crate) fn expires_at_ms(&self) -> Option<u64> {
         match self {
@@ -190,7 +197,7 @@ impl Access {
         }
     }
 
-    /// Whether nobody has to say who he is, and nobody did.
+    /// Returns true for an anonymous client of a server that does not require tokens.
     #[must_use]
     pub(crate) const fn is_open(&self) -> bool {
         match self {
@@ -199,10 +206,10 @@ impl Access {
         }
     }
 
-    /// Refuses what is not permitted.
+    /// Checks that `operation` is permitted on the resource.
     ///
     /// # Errors
-    /// 403 `permission_denied`; the text names the operation.
+    /// 403 `permission_denied`; the message names the operation.
     pub(crate) fn permit(&self, operation: Operation, on: On<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !token.scope.permits(operation, on) => Err(denied(operation)),
@@ -210,10 +217,10 @@ impl Access {
         }
     }
 
-    /// Refuses what no operation of these is permitted for.
+    /// Checks that at least one of `operations` is permitted on the resource.
     ///
     /// # Errors
-    /// 403 `permission_denied`; the text names the first.
+    /// 403 `permission_denied`; the message names the first operation.
     pub(crate) fn permit_any(&self, operations: &[Operation], on: On<'_>) -> Result<(), ApiError> {
         match self {
             Self::Token(token) if !operations.iter().any(|op| token.scope.permits(*op, on)) => {
@@ -223,8 +230,8 @@ impl Access {
         }
     }
 
-    /// Refuses a batch with a record of a kind that is not permitted: commands need `trim` and `fence`, others `append`.
-    /// Whether the stream is in scope was seen before.
+    /// Checks the permission for each record of a batch: command records need `trim` or `fence`, and other records need
+    /// `append`. The caller has already checked that the stream is in scope.
     ///
     /// # Errors
     /// 403 `permission_denied`.
@@ -247,7 +254,8 @@ impl Access {
         Ok(())
     }
 
-    /// Whether streams that are missing may be created by the way, where their basin says so.
+    /// Returns true if the token includes `operation`, on any resource. Used to decide if a missing stream may be
+    /// created automatically.
     #[must_use]
     pub(crate) fn may(&self, operation: Operation) -> bool {
         match self {
@@ -256,10 +264,10 @@ impl Access {
         }
     }
 
-    /// A stream's whole name from the one that the caller gave.
+    /// Returns the full stream name: the token's prefix followed by the name that the client sent.
     ///
     /// # Errors
-    /// When it is too long with the token's prefix.
+    /// Fails if the prefixed name is too long.
     pub(crate) fn stream_in(&self, name: StreamName) -> Result<StreamName, InvalidName> {
         match self.stream_prefix() {
             "" => Ok(name),
@@ -267,7 +275,8 @@ impl Access {
         }
     }
 
-    /// A stream's name as the caller knows it. A stream whose name is the prefix and nothing more has no such name.
+    /// Returns the stream name as the client sees it, without the token's prefix. Returns `None` if the name lacks the
+    /// prefix or equals it.
     #[must_use]
     pub(crate) fn stream_out(&self, name: StreamName) -> Option<StreamName> {
         match self.stream_prefix() {
@@ -276,7 +285,7 @@ impl Access {
         }
     }
 
-    /// The token, if one of ours was shown.
+    /// Returns the ID of the token, if the client presented one.
     #[must_use]
     pub(crate) fn token_id(&self) -> Option<&TokenId> {
         match self {
@@ -285,7 +294,7 @@ impl Access {
         }
     }
 
-    /// What stream names get in front of them; mostly empty.
+    /// Returns the prefix that is prepended to the client's stream names. It is usually empty.
     #[must_use]
     pub(crate) fn stream_prefix(&self) -> &str {
         match self {
@@ -294,14 +303,14 @@ impl Access {
         }
     }
 
-    /// Takes the prefix out of an error's text again, where it names a stream.
+    /// Removes the token's prefix from the stream names in an error message.
     pub(crate) fn error_out(&self, error: &mut ApiError) {
         if let api::status::ErrorBody::Coded(_, message) = &mut error.body {
             self.message_out(message);
         }
     }
 
-    /// The same for a text alone.
+    /// Removes the token's prefix from the stream names in `message`.
     pub(crate) fn message_out(&self, message: &mut String) {
         let prefix = self.stream_prefix();
         if !prefix.is_empty() {
@@ -320,17 +329,17 @@ fn bearer(header: &[u8]) -> Option<&[u8]> {
     (scheme.eq_ignore_ascii_case(b"bearer ") && !secret.is_empty()).then_some(secret)
 }
 
-/// 401 `authn`. No text of these has anything of what was shown.
+/// Returns a 401 `authn` error. The message must not contain any part of the presented credentials.
 fn authn(why: &str) -> ApiError {
     ApiError::new(Code::Authn, why)
 }
 
 fn denied(operation: Operation) -> ApiError {
-    let why = format!("the access token does not permit `{}` here", operation.as_str());
+    let why = format!("the access token does not permit `{}` on this resource", operation.as_str());
     ApiError::new(Code::PermissionDenied, why)
 }
 
-/// The id of the root token, which nobody else may issue.
+/// The ID of the root token. Clients cannot issue a token with this ID.
 pub(crate) const ROOT_ID: &str = "root";
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
-//! Limits per access token, basin and stream: how much may be appended, and how many sessions may be open. Off unless the
-//! settings give some; then one set of buckets serves all fronts, so a limit means the whole server.
+//! Rate limits and session limits per access token, basin and stream.
 //!
-//! Nothing here knows HTTP: a front asks before it gives a batch to a shard, whatever way the batch came. A refusal says
-//! when to come again, and nothing has happened. A batch is taken from all buckets that it concerns or from none.
+//! Limits are off unless configured. All workers share one set of token buckets, so a limit applies to the whole
+//! server.
+//!
+//! This module is independent of the protocol: a worker calls it before it submits a batch to a shard. A batch is
+//! charged to all applicable buckets or to none. A rejection has no side effects and includes the time to wait before a
+//! retry.
 
 pub(crate) mod bucket;
 pub(crate) mod names;
@@ -19,41 +22,41 @@ use crate::metrics::FrontMetrics;
 use names::Names;
 use setting::NameLimits;
 
-/// What is limited, for one front. It counts what it refuses in the front's metrics.
+/// A worker's handle to the limits. Counts rejections in the worker's metrics.
 pub(crate) struct Limits {
     shared: Option<Arc<Shared>>,
     metrics: Arc<FrontMetrics>,
 }
 
-/// What all fronts share.
+/// The limiter state that all workers share.
 pub(crate) struct Shared {
-    /// By [`Scope`].
+    /// Indexed by [`Scope`].
     names: [Option<Names>; SCOPES.len()],
     hasher: RandomState,
     start: Instant,
 }
 
-/// What the names of a request are limited by. Made once per request or session.
+/// The hashed token, basin and stream names of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Subject([Option<u64>; SCOPES.len()]);
 
-/// How somebody asks.
+/// Determines how the retry delay of a rejected batch is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// By itself: a refusal says when it would be admitted if nobody else came.
+    /// The delay is the time until the batch would be admitted if no other batch arrived.
     Once,
-    /// As one of many that wait: a refusal says when its turn to ask again is.
+    /// The batch is one of many waiters. The delay is the time until its slot in the retry queue.
     InLine,
 }
 
-/// A session's place within the limits, given back on drop.
+/// Permit for one open session. Released on drop.
 pub(crate) struct Seat {
     shared: Option<Arc<Shared>>,
     subject: Subject,
 }
 
 impl Shared {
-    /// The limits of tokens, basins and streams; `None` when there are none.
+    /// Creates the state from the token, basin and stream limits. Returns `None` if nothing is limited.
     #[must_use]
     pub(crate) fn new(limits: [&NameLimits; SCOPES.len()]) -> Option<Arc<Self>> {
         let names = limits.map(Names::new);
@@ -67,14 +70,14 @@ impl Shared {
         u64::try_from(self.start.elapsed().as_nanos()).expect("a process does not run for 500 years")
     }
 
-    /// The names of one kind, and which of them is meant.
+    /// Returns the limiter of a scope and the subject's key in it.
     fn at(&self, subject: &Subject, scope: Scope) -> Option<(&Names, u64)> {
         self.names[scope as usize].as_ref().zip(subject.0[scope as usize])
     }
 
-    /// Admits a batch at `now_ns` or says when to try again.
+    /// Admits a batch at `now_ns`, or returns the retry delay.
     fn admit(&self, subject: &Subject, bytes: u64, turn: Turn, now_ns: u64) -> Result<(), Limited> {
-        // Always in the order of the scopes, so that no two fronts wait for each other.
+        // Always lock in scope order, so that workers cannot deadlock.
         let mut parts =
             SCOPES.map(|scope| self.at(subject, scope).map(|(names, key)| (names.rates(), key, names.lock(key))));
         let mut worst: Option<Limited> = None;
@@ -115,13 +118,13 @@ impl Shared {
 }
 
 impl Limits {
-    /// A front's view of what all fronts share.
+    /// Creates a worker's handle to the shared state.
     #[must_use]
     pub(crate) const fn new(shared: Option<Arc<Shared>>, metrics: Arc<FrontMetrics>) -> Self {
         Self { shared, metrics }
     }
 
-    /// What a request on these names is limited by. The stream's name is the whole one.
+    /// Returns the limit keys of a request. `stream` is the full name, including any token prefix.
     #[must_use]
     pub(crate) fn subject(&self, token: Option<&TokenId>, basin: &BasinName, stream: &StreamName) -> Subject {
         self.subject_of(token, basin, Some(stream))
@@ -137,10 +140,10 @@ impl Limits {
         ])
     }
 
-    /// Admits a batch of so many metered bytes, or says when to come again.
+    /// Admits a batch of `bytes` metered bytes.
     ///
     /// # Errors
-    /// When a limit is reached: nothing was taken.
+    /// Fails if a limit is reached. Nothing is charged, and the error contains the retry delay.
     pub(crate) fn admit(&self, subject: &Subject, bytes: u64) -> Result<(), Limited> {
         let Some(shared) = &self.shared else { return Ok(()) };
         shared.admit(subject, bytes, Turn::Once, shared.now_ns()).inspect_err(|limited| {
@@ -148,11 +151,14 @@ impl Limits {
         })
     }
 
-    /// The same for a batch that waits for its turn and has been refused `refusals_count` times. At its turn it asks a few
-    /// times, because somebody may have come in between and be a little ahead of it; then it goes to the end of the line.
+    /// Admits a waiting batch that has already been rejected `rejections_count` times.
+    ///
+    /// At its slot the batch tries a few times, because another batch may have arrived just before it. Then it moves to
+    /// the end of the queue.
     ///
     /// # Errors
-    /// When a limit is reached: nothing was taken, and `retry_after_ns` is this batch's turn to ask again.
+    /// Fails if a limit is reached. Nothing is charged, and `retry_after_ns` is the delay until this batch's next
+    /// attempt.
     pub(crate) fn admit_in_line(&self, subject: &Subject, bytes: u64, refusals_count: u32) -> Result<(), Limited> {
         let Some(shared) = &self.shared else { return Ok(()) };
         let turn = if refusals_count.is_multiple_of(TRIES_PER_TURN) { Turn::InLine } else { Turn::Once };
@@ -163,10 +169,10 @@ impl Limits {
         })
     }
 
-    /// The place of a session on these names. The stream's name is the whole one.
+    /// Acquires a permit for a session on a stream. `stream` is the full name, including any token prefix.
     ///
     /// # Errors
-    /// When as many sessions are open as may be.
+    /// Fails if a session limit is reached.
     pub(crate) fn seat_for(
         &self,
         token: Option<&TokenId>,
@@ -176,10 +182,10 @@ impl Limits {
         self.seat(self.subject(token, basin, stream))
     }
 
-    /// The place of a session whose stream nobody knows yet.
+    /// Acquires a permit for a session whose stream is not known yet.
     ///
     /// # Errors
-    /// As [`Limits::seat_for`].
+    /// See [`RateLimiter::acquire_stream_permit`].
     pub(crate) fn seat_in(&self, token: Option<&TokenId>, basin: &BasinName) -> Result<Seat, Limited> {
         self.seat(self.subject_of(token, basin, None))
     }
@@ -192,7 +198,7 @@ impl Limits {
 }
 
 impl Seat {
-    /// Whose it is.
+    /// Returns the limit keys of the session.
     #[must_use]
     pub(crate) const fn subject(&self) -> Subject {
         self.subject
@@ -207,9 +213,9 @@ impl Drop for Seat {
     }
 }
 
-/// How often a batch asks at its turn.
+/// Number of attempts that a batch makes at its slot in the queue.
 const TRIES_PER_TURN: u32 = 3;
-/// Nobody knows when a session ends.
+/// Retry delay after a session limit. It is a guess, because the end of a session cannot be predicted.
 const SESSION_RETRY_NS: u64 = 1_000_000_000;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Certificates in files that somebody else renews: read again when they change, and watched for their end.
+//! Hot reload and expiry monitoring of TLS certificate files, which an external tool renews.
 //!
-//! Files that are no good never take the place of those in force. Connections that are open keep what they began with.
+//! Invalid files never replace the active certificates. Open connections keep the certificate that they started with.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -16,18 +16,18 @@ use yasna::{ASN1Result, BERReader, Tag};
 
 use crate::clock;
 
-/// Where they are, in PEM.
+/// Paths of the PEM files.
 #[derive(Debug, Clone)]
 pub(crate) struct Files {
-    /// The setting that names `cert`.
+    /// Name of the setting that specifies `cert`.
     pub(crate) setting: &'static str,
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
-    /// Those who may sign for the other end.
+    /// Certificate authorities that are trusted to sign the peer's certificate.
     pub(crate) ca: Option<PathBuf>,
 }
 
-/// What is in them.
+/// The parsed contents of the PEM files.
 pub(crate) struct Contents {
     /// Invariant: not empty.
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -35,7 +35,7 @@ pub(crate) struct Contents {
     pub(crate) roots: Option<Arc<RootCertStore>>,
 }
 
-/// What was made of them when they were good for the last time.
+/// A TLS configuration built from the last valid version of the certificate files.
 pub(crate) struct Certificates<T> {
     files: Files,
     make: Make<T>,
@@ -43,44 +43,45 @@ pub(crate) struct Certificates<T> {
     failure: RwLock<Option<String>>,
 }
 
-/// The text of an error is for the operator.
+/// Builds a TLS configuration from the files. The error is a message for the operator.
 type Make<T> = fn(&Files, Contents) -> Result<T, String>;
 
-/// Certificates, whatever is made of them.
+/// Reloadable certificates, independent of the type of configuration that is built from them.
 pub(crate) trait Renewed: Send + Sync {
     fn files(&self) -> &Files;
 
-    /// Of the first in the chain: of the others there may be some that nobody needs.
+    /// Returns the validity period of the leaf certificate. The rest of the chain is ignored, because it may contain
+    /// unused certificates.
     fn validity(&self) -> Validity;
 
-    /// Puts the files in force as they are now.
+    /// Reads the files again and activates their contents.
     fn read_again(&self) -> Result<(), String>;
 
-    /// Why that has failed the last time, if it has.
+    /// Returns the error of the last reload, if it failed.
     fn failure(&self) -> Option<String>;
 }
 
-/// In seconds since the Unix epoch.
+/// Validity period of a certificate, in seconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Validity {
     from_s: i64,
     until_s: i64,
 }
 
-/// All that a server has.
+/// All reloadable certificates of the server.
 #[derive(Clone, Default)]
 pub(crate) struct Watched(Vec<Arc<dyn Renewed>>);
 
 impl<T> Certificates<T> {
-    /// Reads them.
+    /// Loads the certificate files.
     ///
     /// # Errors
-    /// When a file cannot be read or is not what it should be. The text is for the operator.
+    /// Fails if a file is unreadable or invalid.
     pub(crate) fn read(files: Files, make: Make<T>) -> Result<Arc<Self>, String> {
         Ok(Arc::new(Self { in_force: RwLock::new(files.read(make)?), failure: RwLock::default(), files, make }))
     }
 
-    /// For the next connection.
+    /// Returns the configuration for new connections.
     pub(crate) fn in_force(&self) -> Arc<T> {
         Arc::clone(&self.in_force.read().unwrap_or_else(PoisonError::into_inner).0)
     }
@@ -108,10 +109,10 @@ impl<T: Send + Sync> Renewed for Certificates<T> {
 }
 
 impl Watched {
-    /// Starts a thread that puts new files in force when they change.
+    /// Adds certificates and starts a thread that reloads them when their files change.
     ///
     /// # Errors
-    /// When there can be no thread. The text is for the operator.
+    /// Fails if the thread cannot be spawned.
     pub(crate) fn add(&mut self, certificates: Arc<dyn Renewed>) -> Result<(), String> {
         self.0.push(Arc::clone(&certificates));
         let mut seen = certificates.files().changed_at();
@@ -119,7 +120,7 @@ impl Watched {
             loop {
                 std::thread::sleep(LOOK);
                 let now = certificates.files().changed_at();
-                // What failed is tried again: there may have been no descriptor to read with.
+                // A failed reload is retried, because the cause may be transient, such as a lack of file descriptors.
                 if now != seen {
                     seen = now;
                     reload(&*certificates);
@@ -129,32 +130,32 @@ impl Watched {
             }
         };
         let thread = std::thread::Builder::new().name("tls".to_owned());
-        thread.spawn(watching).map(drop).map_err(|error| format!("cannot watch the certificates: {error}"))
+        thread.spawn(watching).map(drop).map_err(|error| format!("cannot start the certificate watcher thread: {error}"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Puts the files in force as they are now, and says in the log what came of it.
+    /// Reloads all certificates and logs each result.
     pub(crate) fn reload(&self) {
         self.0.iter().for_each(|certificates| reload(&**certificates));
     }
 
-    /// Proves that a start would take the files.
+    /// Verifies that a restart would accept the current files, by reloading them.
     ///
     /// # Errors
-    /// The text is for the operator.
+    /// Fails if a file is unreadable or invalid.
     pub(crate) fn would_start(&self) -> Result<(), String> {
         self.0.iter().try_for_each(|certificates| certificates.read_again().map_err(no_start))
     }
 
-    /// A line for each that should have been renewed by now, or was in vain.
+    /// Returns one status line for each certificate that is overdue for renewal or failed to reload.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
         let ends = self.0.iter().filter_map(move |certificates| {
             let (setting, end) = (certificates.files().setting, certificates.validity().near_end(now_s)?);
-            Some(format!("the certificate of {setting} {end}: renew it"))
+            Some(format!("the certificate in {setting} {end}; renew it"))
         });
         ends.chain(self.0.iter().filter_map(|certificates| certificates.failure()).map(no_start))
     }
@@ -186,22 +187,22 @@ impl Watched {
 fn reload(certificates: &dyn Renewed) {
     match certificates.read_again() {
         Ok(()) => say_renewed(certificates),
-        Err(why) => tracing::error!("the certificates before stay in force: {why}"),
+        Err(why) => tracing::error!(error = %why, "certificate reload failed; keeping the previous certificates"),
     }
 }
 
 fn say_renewed(certificates: &dyn Renewed) {
-    tracing::info!(setting = certificates.files().setting, "new certificates are in force for new connections");
+    tracing::info!(setting = certificates.files().setting, "certificates reloaded; new connections use them");
 }
 
 fn no_start(why: String) -> String {
-    format!("it could not start again: {why}")
+    format!("a restart would fail: {why}")
 }
 
 impl Files {
-    /// What to say when certificate and key cannot be used together.
+    /// Returns the error message for a certificate and key that cannot be used together.
     pub(crate) fn mismatch(&self, error: impl std::fmt::Display) -> String {
-        format!("the certificate in {} and the key in {}: {error}", self.cert.display(), self.key.display())
+        format!("cannot use the certificate in {} with the key in {}: {error}", self.cert.display(), self.key.display())
     }
 
     fn read<T>(&self, make: Make<T>) -> Result<(Arc<T>, Validity), String> {
@@ -214,22 +215,22 @@ impl Files {
         Ok((Arc::new(make(self, Contents { chain, key, roots })?), validity))
     }
 
-    /// When each file was last changed; a file that is away has no time.
+    /// Returns the modification time of each file, or `None` for a missing file.
     fn changed_at(&self) -> Vec<Option<SystemTime>> {
         let paths = [Some(&self.cert), Some(&self.key), self.ca.as_ref()];
         paths.into_iter().flatten().map(|path| fs::metadata(path).and_then(|m| m.modified()).ok()).collect()
     }
 }
 
-/// The file that a setting names, if it names one.
+/// Returns the path of a file setting, or `None` if the setting is empty.
 pub(crate) fn named(path: &Path) -> Option<PathBuf> {
     (!path.as_os_str().is_empty()).then(|| path.to_owned())
 }
 
-/// The authorities in a file.
+/// Loads the certificate authorities in a file.
 ///
 /// # Errors
-/// When there is none. The text is for the operator.
+/// Fails if the file is unreadable, has no certificate, or has an invalid one.
 pub(crate) fn roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in chain(path)? {
@@ -243,13 +244,14 @@ fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         .and_then(Iterator::collect::<Result<Vec<_>, _>>)
         .map_err(|e| format!("cannot read certificates from {}: {e}", path.display()))?;
     if certificates.is_empty() {
-        return Err(format!("there is no certificate in {}", path.display()));
+        return Err(format!("no certificate found in {}", path.display()));
     }
     Ok(certificates)
 }
 
 impl Validity {
-    /// RFC 5280, 4.1: in what is signed it follows version, serial number, algorithm and issuer.
+    /// Extracts the validity period. In `TBSCertificate` it follows the version, serial number, algorithm and issuer
+    /// (RFC 5280, section 4.1).
     fn of(certificate: &[u8]) -> ASN1Result<Self> {
         let field = |sequence: &[u8], at| {
             let fields = yasna::parse_der(sequence, |all| all.collect_sequence_of(|field| field.read_der()))?;
@@ -263,7 +265,8 @@ impl Validity {
         })
     }
 
-    /// Whoever renews certificates does so with a third of their time left, be that hours or months.
+    /// Returns a warning in the last tenth of the validity period. Tools normally renew with a third of the period
+    /// left, whether that is hours or months.
     fn near_end(self, now_s: i64) -> Option<String> {
         match self.until_s - now_s {
             ..0 => Some("has expired".to_owned()),
@@ -281,9 +284,9 @@ fn seconds(time: BERReader<'_, '_>) -> ASN1Result<i64> {
     })
 }
 
-/// How often files are looked at.
+/// Interval between checks for changed files.
 const LOOK: Duration = Duration::from_secs(2);
-/// Nobody is told of an end that is further away.
+/// No expiry warning is given earlier than this many seconds before the expiry.
 const NEAR_END_S_MAX: i64 = 14 * 86_400;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! A node as part of a cluster: how it becomes that, and where the links of the others come in (docs/cluster.md). Its own links to
-//! them are `peers`.
+//! Cluster mode: bootstrap, the listener for peer connections, and the `millrace cluster` commands.
+//!
+//! Outgoing peer connections are in [`crate::peers`]. See docs/guides/deploy-cluster.md.
 
 pub(crate) mod command;
 mod configurations;
@@ -45,13 +46,13 @@ use crate::process;
 use crate::settings::Settings;
 use crate::tier::Claim;
 
-/// How a process takes part.
+/// The mode in which this process runs: standalone, or as a member of a cluster.
 pub(crate) struct Part {
-    /// None for a node that is alone.
+    /// `None` for a standalone node.
     pub(crate) cluster: Option<Cluster>,
 }
 
-/// What this node has to know of its cluster.
+/// This node's identity and its view of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     me: ReplicaId,
@@ -65,21 +66,24 @@ pub(crate) struct Cluster {
     compression: PeerCompression,
 }
 
-/// A front's part of it.
+/// The cluster resources of one worker.
 pub(crate) struct ClusterSeat {
     pub(crate) peers: Peers,
-    /// Where links of other nodes come in.
+    /// Accepts connections from peers.
     pub(crate) listener: std::net::TcpListener,
-    /// Of the first front: why this node has no say yet, if it has none.
+    /// The markers that keep this node non-voting. Set for worker 0 only.
     pub(crate) unsettled: Vec<Mark>,
 }
 
 impl Part {
-    /// In the cluster that the settings and the data directory speak of, and in none where they speak of none. Waits until there is one,
-    /// unless it has data to serve. `config` gets what follows from it. `tier` is the name of the tier's place.
+    /// Determines the mode from the settings and the data directory, and updates `config` to match.
+    ///
+    /// A new node with `--peer-listen` blocks until it has joined a cluster. A node that already has data serves
+    /// standalone in the meantime. `tier` is the tier's location.
     ///
     /// # Errors
-    /// The text is for the operator.
+    ///
+    /// A message for the operator, if the data directory cannot be used with these settings.
     pub(crate) fn take(settings: &Settings, config: &mut NodeConfig, tier: Option<&str>) -> Result<Self, String> {
         let alone = Ok(Self { cluster: None });
         let recorded = Membership::load(&settings.data)?;
@@ -87,8 +91,8 @@ impl Part {
             return match recorded {
                 None => alone,
                 Some(_) => Err(format!(
-                    "{} belongs to a node of a cluster, and alone it must not be used: give --peer-listen with the address \
-                     that the cluster knows it by",
+                    "data directory {} belongs to a cluster member and cannot be used standalone. Set \
+                     --peer-listen to the node's address in the cluster",
                     settings.data.display()
                 )),
             };
@@ -104,8 +108,10 @@ impl Part {
                     seat::be_the_only(member, &settings.data)?;
                     if !seat::may_be_at(&member.address, address) {
                         tracing::warn!(
-                            "the other nodes look for this one at {}, and it listens on {address}: if that does not lead here they never find it",
-                            member.address
+                            member_address = %member.address,
+                            listen_address = %address,
+                            "peer listen address differs from this node's address in the cluster; peers can connect only if \
+                             the member address routes here"
                         );
                     }
                 }
@@ -117,12 +123,12 @@ impl Part {
                 let wait = move || match founding.end().map(|_| process::end_to_begin_again()) {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
-                        tracing::error!("cannot begin again as part of a cluster, start it anew: {error}")
+                        tracing::error!(%error, "failed to restart in cluster mode; restart the process manually")
                     }
-                    Err(why) => tracing::error!("{why}"),
+                    Err(why) => tracing::error!(error = %why, "cluster bootstrap failed"),
                 };
-                let thread = std::thread::Builder::new().name("founding".to_owned());
-                thread.spawn(wait).map_err(|error| format!("cannot wait for a cluster: {error}"))?;
+                let thread = std::thread::Builder::new().name("bootstrap".to_owned());
+                thread.spawn(wait).map_err(|error| format!("cannot start the cluster bootstrap thread: {error}"))?;
                 return alone;
             }
         };
@@ -133,17 +139,18 @@ impl Part {
         }
         let Some(member) = membership.member(me) else {
             return Err(format!(
-                "{} has node {}, and its cluster has none of that name. Either the node was taken out of it (`millrace cluster remove`): then it \
-                 can come back only with a new directory. Or the directory was made anew, and what the node had promised is gone: put the old \
-                 one back",
+                "data directory {} belongs to node {}, which is not a member of its cluster. If the node was \
+                 removed with `millrace cluster remove`, it can rejoin only with an empty data directory. If \
+                 the directory was recreated, the node has lost its Raft state: put the original directory back",
                 settings.data.display(),
                 NodeId(me.0)
             ));
         };
         Certified::must_name(&member.address)?;
         if config.accept_data_loss {
-            return Err("a node of a cluster has promised the others to lose nothing, so --accept-data-loss is not for it. They have all that was \
-                        acknowledged: start a new node with an empty directory in its place, and run `millrace cluster replace`"
+            return Err("--accept-data-loss cannot be used on a cluster member, because Raft relies on each node keeping \
+             its log. The other nodes have all acknowledged records: start a new node with an empty data \
+             directory, and run `millrace cluster replace`"
                 .to_owned());
         }
         let change = Arc::new(Change::none(&settings.data, &membership));
@@ -156,7 +163,7 @@ impl Part {
         let (zone, compression) = (settings.zone.as_str().into(), settings.peer_compression);
         let lives = Lives::begin(&settings.data)
             .map_err(|error| {
-                format!("cannot read the earlier starts of this node in {}: {error}", settings.data.display())
+                format!("cannot read this node's incarnation history in {}: {error}", settings.data.display())
             })?
             .into();
         let proof = JoinSecret::read(&settings.join_secret_file)?.map(|secret| secret.proof(identity.fingerprint()));
@@ -164,10 +171,11 @@ impl Part {
         Ok(Self { cluster: Some(cluster) })
     }
 
-    /// What it says of itself to a tier.
+    /// Returns the claim with which this node or its cluster takes ownership of a tier.
     ///
     /// # Errors
-    /// When there is no data directory, and none can be made.
+    ///
+    /// If the data directory does not exist and cannot be created.
     pub(crate) fn claim(&self, config: &NodeConfig) -> Result<Claim, String> {
         let (id, before) = match &self.cluster {
             Some(Cluster { membership, .. }) => {
@@ -183,10 +191,11 @@ impl Part {
 }
 
 impl Cluster {
-    /// A part for each front.
+    /// Binds the peer listeners and returns one context for each worker.
     ///
     /// # Errors
-    /// When the address for other nodes cannot be had.
+    ///
+    /// If the peer address cannot be bound.
     pub(crate) fn seats(&self, fronts_count: u16, leaders: &Arc<Leaders>) -> std::io::Result<Vec<ClusterSeat>> {
         let (_, listeners) = bind(self.address, fronts_count)?;
         let (me, identity, membership) = (self.me, Arc::clone(&self.identity), Arc::clone(&self.membership));
@@ -217,11 +226,13 @@ impl Cluster {
         Ok(listeners.into_iter().map(seat).collect())
     }
 
-    /// Whether this node may begin without a damaged part of its log, since the others have all of it. From now on it has no say until it has
-    /// that again.
+    /// Returns whether this node may skip a corrupt part of its log, because other replicas have the data.
+    ///
+    /// If so, marks the node as non-voting until it has caught up.
     ///
     /// # Errors
-    /// When that cannot be recorded.
+    ///
+    /// If the marker file cannot be written.
     pub(crate) fn begins_damaged(&self, config: &mut NodeConfig) -> std::io::Result<bool> {
         let has_others = !config.voters.is_alone() && !config.voters.is_first;
         if has_others {
@@ -231,12 +242,14 @@ impl Cluster {
         Ok(has_others)
     }
 
-    /// For the banner.
+    /// Describes the node and its cluster for the start-up banner.
     #[must_use]
     pub(crate) fn text(&self) -> String {
         format!("node {} of {} in cluster {}", NodeId(self.me.0), self.membership.nodes.len(), self.membership.cluster)
     }
 }
 
-/// Data groups of a cluster, for ever. So many can be spread evenly over three or five nodes, and over the shards of each.
+/// Number of data groups in a new cluster, which never changes afterwards.
+///
+/// 30 groups divide evenly over three or five nodes, and over the shards of each node.
 pub(crate) const GROUPS_COUNT: u32 = 30;

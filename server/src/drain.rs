@@ -1,4 +1,4 @@
-//! `millrace drain`: asks a running server to stop, and waits until it has.
+//! `millrace drain`: shuts a running server down gracefully, and waits until it has exited.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,27 +13,27 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::node::{EXIT_SETTINGS, refuse};
 
-/// Exit status when no server runs.
+/// Exit status if no server is running.
 const EXIT_NOBODY: u8 = 3;
-/// How often it is said that the server still drains.
+/// Interval between progress messages.
 const SAY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The flags of `drain`.
+/// Arguments of `millrace drain`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DrainArgs {
-    /// The data directory of the server
+    /// Data directory of the server to stop
     #[arg(long, env = "MILLRACE_DATA", default_value = "./millrace-data")]
     data: PathBuf,
-    /// The process id of the server, instead of its data directory
+    /// Process ID of the server to stop, as an alternative to --data
     #[arg(long, conflicts_with = "data")]
     pid: Option<u32>,
-    /// Wait so long at most: seconds, or a number with s, m or h. A server needs about 20 s when its clients do not leave by
-    /// themselves
+    /// Maximum time to wait, in seconds or with the suffix s, m or h. A server needs about 20 s if its clients do not
+    /// disconnect by themselves
     #[arg(long, default_value = "60s", value_parser = duration)]
     wait: Duration,
 }
 
-/// Sends SIGTERM and waits; fails when the server does not end in time or does not end cleanly.
+/// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
 #[must_use]
 pub(crate) fn drain(args: &DrainArgs) -> ExitCode {
     let process = match args.pid {
@@ -42,14 +42,15 @@ pub(crate) fn drain(args: &DrainArgs) -> ExitCode {
             Ok(DirectoryUser::Process(process)) => process,
             Ok(DirectoryUser::Unseen) => {
                 let dir = args.data.display();
-                let why = format!("{dir} is used by a process that cannot be seen from here: drain it where it runs");
+                let why = format!("{dir} is locked by a process that is not visible from here. Run this command on the server's \
+                 machine or in its container");
                 return refuse(EXIT_SETTINGS, &why);
             }
             Ok(DirectoryUser::Nobody | DirectoryUser::NobodyAfter(_)) => {
-                return refuse(EXIT_NOBODY, &format!("no server uses {}: nothing to drain", args.data.display()));
+                return refuse(EXIT_NOBODY, &format!("no server is using {}: nothing to drain", args.data.display()));
             }
             Err(error) => {
-                return refuse(EXIT_SETTINGS, &format!("{} is no data directory: {error}", args.data.display()));
+                return refuse(EXIT_SETTINGS, &format!("{} is not a data directory: {error}", args.data.display()));
             }
         },
     };
@@ -57,30 +58,31 @@ pub(crate) fn drain(args: &DrainArgs) -> ExitCode {
         Ok(Some(server)) => server,
         Ok(None) => {
             let why =
-                format!("process {process} is no millrace server: it has no data directory. Nothing was sent to it");
+                format!("process {process} is not a Millrace server: it holds no data directory. No signal was sent");
             return refuse(EXIT_SETTINGS, &why);
         }
         Err(error) if error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => {
-            return refuse(EXIT_NOBODY, &format!("there is no process {process}: nothing to drain"));
+            return refuse(EXIT_NOBODY, &format!("process {process} does not exist: nothing to drain"));
         }
-        Err(error) => return refuse(EXIT_SETTINGS, &format!("cannot ask process {process} to drain: {error}")),
+        Err(error) => return refuse(EXIT_SETTINGS, &format!("cannot send SIGTERM to process {process}: {error}")),
     };
-    println!("asked process {process} to drain");
+    println!("draining process {process}");
     match wait(&server, args.wait) {
         Ok(true) => report(args, process),
         Ok(false) => {
             let seconds = args.wait.as_secs();
-            refuse(1, &format!("process {process} still runs after {seconds} s; a second SIGTERM ends it at once"))
+            refuse(1, &format!("process {process} is still running after {seconds} s. Send it a second SIGTERM to stop it \
+             immediately"))
         }
         Err(error) => refuse(1, &format!("cannot wait for process {process}: {error}")),
     }
 }
 
-/// Sends SIGTERM to a process, and to no other that may get its number meanwhile; `None` when it is no server of ours.
+/// Sends SIGTERM through a pidfd, which is safe against PID reuse. Returns `None` if the process is not the server.
 fn ask(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
     let pid = i32::try_from(process).ok().and_then(Pid::from_raw).ok_or(Errno::SRCH)?;
     let server = pidfd_open(pid, PidfdFlags::empty())?;
-    // Looked at behind the opening: from here on the number is this process's.
+    // Check after opening the pidfd, which from then on refers to this one process.
     let is_ours = match args.pid {
         Some(_) => is_owner(process, None)?,
         None => directory_user(&args.data)? == DirectoryUser::Process(process),
@@ -91,7 +93,7 @@ fn ask(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
     Ok(is_ours.then_some(server))
 }
 
-/// A time as people write it.
+/// Parses a duration such as `90`, `90s`, `2m` or `1h`.
 fn duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -105,10 +107,10 @@ fn duration(text: &str) -> Result<Duration, String> {
     seconds
         .filter(|_| unit > 0)
         .map(Duration::from_secs)
-        .ok_or_else(|| "it must be a whole number of seconds, or one with s, m or h, like 90s".to_owned())
+        .ok_or_else(|| "expected a whole number of seconds, or a whole number with the suffix s, m or h, such as 90s".to_owned())
 }
 
-/// Whether the process ends in time.
+/// Waits for the process to exit. Returns false on timeout.
 fn wait(server: &OwnedFd, time_max: Duration) -> Result<bool, Errno> {
     let begun = Instant::now();
     loop {
@@ -126,21 +128,21 @@ fn wait(server: &OwnedFd, time_max: Duration) -> Result<bool, Errno> {
 
 fn report(args: &DrainArgs, process: u32) -> ExitCode {
     if args.pid.is_some() {
-        println!("process {process} has ended; its log says how");
+        println!("process {process} has exited; check its log to see whether the shutdown was clean");
         return ExitCode::SUCCESS;
     }
     match directory_user(&args.data) {
         Ok(DirectoryUser::NobodyAfter(last)) if last == process => {
-            refuse(1, &format!("process {process} has ended, but not cleanly: its log says why"))
+            refuse(1, &format!("process {process} has exited, but not cleanly; see its log for the reason"))
         }
-        // Another one may have been started already.
+        // A new server may already have started.
         Ok(
             DirectoryUser::Nobody | DirectoryUser::NobodyAfter(_) | DirectoryUser::Process(_) | DirectoryUser::Unseen,
         ) => {
-            println!("process {process} has ended cleanly: all that was accepted is durable");
+            println!("process {process} has exited cleanly; all accepted writes are durable");
             ExitCode::SUCCESS
         }
-        Err(error) => refuse(1, &format!("cannot look at {} any more: {error}", args.data.display())),
+        Err(error) => refuse(1, &format!("cannot check the shutdown state of {}: {error}", args.data.display())),
     }
 }
 

@@ -1,8 +1,11 @@
-//! Client-key encryption (s2-wire.md 4.11): seals records before they leave the front, opens them on their way out.
+//! Encryption with client-supplied keys (docs/guides/encryption.md). The worker encrypts records on append and decrypts
+//! them on read.
 //!
-//! A key lives as long as its request. It is never stored, logged or shown; [`Sealer`] has no way to give it back, and
-//! wipes it at its end. Shards and disks see sealed records only (`model::sealed`). The envelope of a record is
-//! `nonce | ciphertext | tag`, the nonce from the system's randomness; what it is bound to stands at [`Sealer::bind`].
+//! A key lives only as long as its request, and is never stored, logged or printed. [`RecordCipher`] does not expose
+//! the key, and wipes it on drop. Shards and disks see only encrypted records.
+//!
+//! The envelope of a record is `nonce | ciphertext | tag`, with a nonce from the system random number generator.
+//! [`RecordCipher::associated_data`] defines the associated data.
 
 use std::fmt;
 
@@ -21,7 +24,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use zeroize::Zeroizing;
 
-/// Checks the length of `s2-encryption-key`, which holds whether or not the stream has a cipher.
+/// Checks the length of `s2-encryption-key`. The check applies even if the stream has no cipher.
 ///
 /// # Errors
 /// 400 `bad_header`.
@@ -33,15 +36,15 @@ pub(crate) fn check_header(headers: &HeaderMap) -> Result<(), ApiError> {
     }
 }
 
-/// Whether a key came along, or what is called one.
+/// Returns true if the request has a key header, valid or not.
 pub(crate) fn has_key(headers: &HeaderMap) -> bool {
     headers.contains_key(&HEADER)
 }
 
-/// What a request needs for a stream with this cipher; nothing for one without, whatever the header says.
+/// Returns the record cipher for a request. Returns `None`, and ignores the header, if the stream has no cipher.
 ///
 /// # Errors
-/// 400 `bad_header` when the key is missing or is none.
+/// 400 `bad_header` if the key is missing or invalid.
 pub(crate) fn sealer(
     headers: &HeaderMap,
     cipher: Option<Cipher>,
@@ -56,10 +59,10 @@ pub(crate) fn sealer(
     Sealer::new(cipher, given.as_bytes(), target, stream).map(Some)
 }
 
-/// Seals and opens the records of one stream with one key.
+/// Encrypts and decrypts the records of one stream with one key.
 pub(crate) struct Sealer {
     key: Key,
-    /// What an envelope is bound to, but for the record's metered size.
+    /// The associated data, except for the metered size of the record.
     stream: Vec<u8>,
 }
 
@@ -69,10 +72,10 @@ enum Key {
 }
 
 impl Sealer {
-    /// Takes the text of the key.
+    /// Creates a cipher from a Base64-encoded key.
     ///
     /// # Errors
-    /// 400 `bad_header` when it is not base64 of 32 bytes. The message does not repeat it.
+    /// 400 `bad_header` if `text` is not the Base64 encoding of 32 bytes. The message does not contain the key.
     pub(crate) fn new(cipher: Cipher, text: &[u8], target: &Target, stream: StreamId) -> Result<Self, ApiError> {
         let raw = STANDARD.decode(text.trim_ascii()).map(Zeroizing::new);
         let raw = raw.map_err(|_| bad_header("invalid Base64 encoding"))?;
@@ -102,16 +105,16 @@ impl Sealer {
         }
     }
 
-    /// The batch with its ordinary records sealed.
+    /// Returns the batch with its data records encrypted. Command records stay in plaintext.
     ///
     /// # Errors
-    /// 500 `other` when the system has no randomness; nothing was appended.
+    /// 500 `other` if the system random number generator fails. Nothing was appended.
     pub(crate) fn seal(&self, batch: &Batch) -> Result<Batch, ApiError> {
-        // One call for all nonces: it enters the kernel.
+        // Generate all nonces with one system call.
         let mut nonces = vec![0; batch.records().len() * self.nonce_bytes()];
         SystemRandom::new()
             .fill(&mut nonces)
-            .map_err(|_| ApiError::new(Code::Other, "the system gives no random bytes to encrypt with"))?;
+            .map_err(|_| ApiError::new(Code::Other, "cannot encrypt: the system random number generator failed"))?;
         let mut nonces = nonces.chunks_exact(self.nonce_bytes());
         let envelope_bytes = self.nonce_bytes() + TAG_BYTES;
         sealed::seal(batch, self.cipher(), envelope_bytes, |metered_bytes, clear, out| {
@@ -125,10 +128,10 @@ impl Sealer {
         })
     }
 
-    /// The batch with its records opened.
+    /// Returns the batch with its records decrypted.
     ///
     /// # Errors
-    /// 400 `decryption_failed` when the key is another one; 503 when what is stored is damaged.
+    /// 400 `decryption_failed` if the key is wrong; 503 if the stored data is corrupt.
     pub(crate) fn open(&self, batch: &ReadBatch) -> Result<ReadBatch, ApiError> {
         let runs: Result<Vec<Bytes>, ApiError> = batch.runs.iter().map(|run| self.open_run(run)).collect();
         let ReadBatch { records_count, metered_bytes, last, arrived_s, .. } = *batch;
@@ -146,14 +149,14 @@ impl Sealer {
             Ok(run) => Ok(Bytes::from(run)),
             Err(NotOpened::Refused(())) => Err(ApiError::new(Code::DecryptionFailed, "record decryption failed")),
             Err(NotOpened::Malformed) => {
-                let what = "a stream with a cipher has a record that is not sealed, or damaged";
+                let what = "an encrypted stream contains an unencrypted or corrupt record";
                 tracing::error!("{what}");
                 Err(Failure::Corrupt(what.into()).into())
             }
         }
     }
 
-    /// The associated data of a record: it opens only in the stream it was sealed for, with the size it was sealed with.
+    /// Returns the associated data of a record, which binds the ciphertext to its stream and its metered size.
     fn bind(&self, metered_bytes: u32) -> Vec<u8> {
         [&self.stream[..], &metered_bytes.to_le_bytes()].concat()
     }
@@ -190,11 +193,12 @@ impl Sealer {
 
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Sealer({}, key not shown)", cipher_name(self.cipher()))
+        write!(f, "RecordCipher({}, key redacted)", cipher_name(self.cipher()))
     }
 }
 
-/// What makes a stream this stream and no other, for ever: names, and the id of its incarnation (docs/format.md).
+/// Returns the permanently unique identity of a stream: its names and the IDs of this incarnation
+/// (docs/reference/formats.md).
 fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
     let mut identity = b"millrace record 1\0".to_vec();
     for part in [cipher_name(cipher), target.basin.as_str(), target.stream.as_str()] {
@@ -210,9 +214,9 @@ fn bad_header(why: &str) -> ApiError {
     ApiError::new(Code::BadHeader, format!("Invalid header `{HEADER}`: {why}"))
 }
 
-/// The header with the key of a stream.
+/// The request header that carries the encryption key.
 pub(crate) static HEADER: HeaderName = HeaderName::from_static("s2-encryption-key");
-/// Base64 of 32 bytes.
+/// Length of the Base64 encoding of 32 bytes.
 pub(crate) const HEADER_BYTES_MAX: usize = 44;
 const KEY_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;

@@ -1,4 +1,4 @@
-//! What is sealed opens with the same key for the same stream, and in no other way.
+//! Tests that encrypted records decrypt only with the same key and for the same stream.
 
 use bytes::Bytes;
 use model::Position;
@@ -85,9 +85,9 @@ proptest! {
             prop_assert_eq!(sealed.metered_bytes(), clear.metered_bytes());
             let read = stored(&sealed);
             prop_assert!(read.runs[0].len() <= sealed.stored_bytes_max());
-            let metered: u64 = StoredRecords::new(&read.runs[0]).map(|r| r.expect("sound").metered_bytes).sum();
+            let metered: u64 = StoredRecords::new(&read.runs[0]).map(|r| r.expect("a valid record").metered_bytes).sum();
             prop_assert_eq!(metered, u64::from(clear.metered_bytes()));
-            // What a reader gets is, byte for byte, what it would get of a stream without a cipher.
+            // The reader receives exactly the bytes that an unencrypted stream would return.
             prop_assert_eq!(ours(cipher).open(&read), Ok(stored(&clear)));
         }
     }
@@ -97,7 +97,7 @@ proptest! {
         for cipher in CIPHERS {
             let read = stored(&ours(cipher).seal(&batch_of(&records)).expect("random bytes"));
             let mut run = read.runs[0].to_vec();
-            let sealed = StoredRecords::new(&run).next().expect("one").expect("sound").sealed.expect("sealed");
+            let sealed = StoredRecords::new(&run).next().expect("one").expect("a valid record").sealed.expect("sealed");
             let start = sealed.as_ptr() as usize - run.as_ptr() as usize;
             let at = start + at.index(sealed.len());
             run[at] ^= 1 << bit;
@@ -130,7 +130,7 @@ fn the_same_record_never_looks_the_same() {
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..2 {
             let read = stored(&ours(cipher).seal(&batch).expect("random bytes"));
-            let sealed = StoredRecords::new(&read.runs[0]).map(|r| r.expect("sound").sealed.expect("sealed").to_vec());
+            let sealed = StoredRecords::new(&read.runs[0]).map(|r| r.expect("a valid record").sealed.expect("sealed").to_vec());
             seen.extend(sealed);
         }
         assert_eq!(seen.len(), 4);
@@ -162,7 +162,7 @@ fn the_largest_batches_fit_when_sealed() {
     for (records, what) in [(whole, "one record"), (many, "1000 records"), (headers, "tiny headers")] {
         for cipher in CIPHERS {
             let sealed = ours(cipher).seal(&batch_of(&records)).expect("random bytes");
-            // What an extent has room for (engine), and what an s2s frame carries.
+            // The batch must fit into an extent and into an s2s frame.
             assert!(sealed.stored_bytes_max() < 2 << 20, "{what}: {}", sealed.stored_bytes_max());
             assert!(ours(cipher).open(&stored(&sealed)).is_ok(), "{what}");
         }
@@ -183,7 +183,7 @@ fn what_is_no_key_is_refused_and_no_text_shows_one() {
     {
         assert_eq!(ask(&of(text), cipher).is_ok(), ok, "{text}");
         assert!(check_header(&of(text)).is_ok());
-        assert!(ask(&of(text), None).expect("not even decoded").is_none());
+        assert!(ask(&of(text), None).expect("the key is ignored").is_none());
     }
     assert!(check_header(&of(&"A".repeat(45))).is_err() && check_header(&of("")).is_err());
     let missing = ask(&HeaderMap::new(), cipher).expect_err("missing");

@@ -1,20 +1,20 @@
-//! How full the logs are, for people: lines in the log when that changes, and for [`crate::health`].
+//! Log usage monitoring: warnings when a shard's log fills up or recovers, and conditions for [`crate::health`].
 
 use engine::shard::ShardStats;
 
-/// How full a shard's log is.
+/// The usage level of a shard's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fill {
-    /// There is room.
+    /// The log has enough free space.
     Fine,
-    /// Little room is left.
+    /// The log is nearly full.
     Filling,
-    /// Appends of data are refused.
+    /// The log is full, and appends are rejected.
     Full,
 }
 
 impl Fill {
-    /// How full it is, when it was `before`: what was told of as filling is fine again only with some room to spare.
+    /// Returns the current level, with hysteresis: after a warning, usage must fall below a lower threshold.
     fn of(stats: &ShardStats, before: Self) -> Self {
         let filling_percent = match before {
             Self::Fine => FILLING_PERCENT,
@@ -30,7 +30,7 @@ impl Fill {
     }
 }
 
-/// A line for each log that somebody should look at.
+/// Returns a health condition for each log that is full or nearly full.
 #[must_use]
 pub(crate) fn conditions(shards: &[ShardStats]) -> Vec<String> {
     let lines = (0..).zip(shards).filter_map(|(shard, stats)| match Fill::of(stats, Fill::Fine) {
@@ -40,21 +40,22 @@ pub(crate) fn conditions(shards: &[ShardStats]) -> Vec<String> {
     lines.collect()
 }
 
-/// Notices when the log of a shard gets full, and when it has room again.
+/// Detects changes in the usage level of each shard's log.
 #[derive(Debug, Default)]
 pub(crate) struct FillWatch(Vec<Told>);
 
-/// What was told of a shard.
+/// The last reported state of one shard.
 #[derive(Debug, Clone, Copy)]
 struct Told {
     fill: Fill,
-    /// In which second each kind of line was told last.
+    /// Time at which each level was last reported, in seconds since the process started.
     at: [Option<u32>; 3],
 }
 
 impl FillWatch {
-    /// Looks at all shards in second `now` of the process; what is new about them, one line each. A log that goes to and fro
-    /// is told of now and then only.
+    /// Returns a message for each shard whose level has changed. `now` is in seconds since the process started.
+    ///
+    /// Messages are rate limited, so that a log near a threshold does not flood the server log.
     pub(crate) fn look(&mut self, now: u32, shards: &[ShardStats]) -> Vec<String> {
         self.0.resize(shards.len().max(self.0.len()), Told { fill: Fill::Fine, at: [None; 3] });
         let mut lines = Vec::new();
@@ -76,48 +77,51 @@ fn line(shard: usize, stats: &ShardStats, fill: Fill) -> String {
     let mib = stats.log_bytes_max >> 20;
     match fill {
         Fill::Fine if stats.has_tier => {
-            format!("shard {shard}: the tier keeps up again, {} % of a log of {mib} MiB wait for it", percent(stats))
+            format!("shard {shard}: tier uploads have caught up; {} % of the {mib} MiB log is pending upload", percent(stats))
         }
         Fill::Filling if stats.has_tier => format!(
-            "shard {shard}: {} % of its log of {mib} MiB wait for the tier, which takes them slower than they come; from 85 % on \
-             those who write most hear later that it is durable, and when the log is full appends are refused until the tier has taken some",
+            "shard {shard}: {} % of the {mib} MiB log is pending upload, because the tier is slower than the \
+             appends. From 85 %, acks to the busiest streams are delayed (backpressure). When the log is full, \
+             appends are rejected until uploads free space",
             percent(stats)
         ),
         Fill::Full if stats.has_tier && stats.index_full == 0 => format!(
-            "shard {shard}: its log of {mib} MiB is full, and {} % of it wait for the tier: appends are refused until it has taken some, \
-             reads go on",
+            "shard {shard}: the {mib} MiB log is full, and {} % of it is pending upload. Appends are rejected \
+             until uploads free space; reads continue",
             percent(stats)
         ),
-        Fill::Fine => format!("shard {shard}: its log has room again, {} % of {mib} MiB are used", percent(stats)),
+        Fill::Fine => format!("shard {shard}: the log has free space again; {} % of {mib} MiB is used", percent(stats)),
         Fill::Filling => format!(
-            "shard {shard}: {} % of its log of {mib} MiB are used; when it is full appends are refused. Trim or delete streams, shorten \
-             their retention, or restart with a larger log-bytes-max",
+            "shard {shard}: {} % of the {mib} MiB log is used. When it is full, appends are rejected. Trim or \
+             delete streams, shorten their retention, or restart with a larger log-bytes-max",
             percent(stats)
         ),
         Fill::Full if stats.index_full > 0 => format!(
-            "shard {shard}: the index of its log has all the memory that it may have, {} MiB, and tables that would take its entries \
-             cannot be written: appends are refused, reads go on. Make room on the file system, or look for its errors",
+            "shard {shard}: the in-memory index has reached its limit of {} MiB, and index tables cannot be \
+             written. Appends are rejected; reads continue. Free space on the file system, or check it for \
+             errors",
             stats.index_bytes_max >> 20
         ),
         Fill::Full => format!(
-            "shard {shard}: its log is full, {} % of {mib} MiB are used or cannot be had: appends are refused, reads go on. Trim or \
-             delete streams, shorten their retention, make room on the file system, or restart with a larger log-bytes-max",
+            "shard {shard}: the log is full; {} % of {mib} MiB is used or cannot be allocated. Appends are \
+             rejected; reads continue. Trim or delete streams, shorten their retention, free space on the file \
+             system, or restart with a larger log-bytes-max",
             percent(stats)
         ),
     }
 }
 
-/// How much of the log is needed. With a tier it is always nearly full, and what counts is what the tier does not have.
+/// Returns the log usage in percent. With a tier the log is always nearly full, so only bytes pending upload count.
 fn percent(stats: &ShardStats) -> u64 {
     let used = if stats.has_tier { stats.tier_waiting_bytes } else { stats.log_bytes_used };
     (used.saturating_mul(100)).checked_div(stats.log_bytes_max).unwrap_or(0)
 }
 
-/// From here on a log is told of as filling up.
+/// Usage at which a log is reported as nearly full.
 const FILLING_PERCENT: u64 = 80;
-/// Below this it is fine again.
+/// Usage below which a log is reported as normal again.
 const FINE_PERCENT: u64 = 75;
-/// So long the same is not told again of a shard.
+/// Minimum time between two reports of the same level for one shard.
 const QUIET_SECS: u32 = 10;
 
 #[cfg(test)]
@@ -139,11 +143,11 @@ mod tests {
         let mut watch = FillWatch::default();
         let mut told = |now, used, full| watch.look(now, &stats(used, full)).concat();
         assert_eq!(told(0, 79, 0), "");
-        assert!(told(1, 80, 0).starts_with("shard 0: 80 % of its log of 100 MiB are used;"));
+        assert!(told(1, 80, 0).starts_with("shard 0: 80 % of the 100 MiB log is used."));
         assert_eq!(told(2, 85, 0), "");
-        assert!(told(3, 93, 1).starts_with("shard 0: its log is full, 93 %"));
+        assert!(told(3, 93, 1).starts_with("shard 0: the log is full; 93 %"));
         assert_eq!(told(4, 93, 1), "");
-        assert_eq!(told(5, 74, 0), "shard 0: its log has room again, 74 % of 100 MiB are used");
+        assert_eq!(told(5, 74, 0), "shard 0: the log has free space again; 74 % of 100 MiB is used");
     }
 
     #[test]
@@ -153,13 +157,13 @@ mod tests {
         assert!((4..=12).contains(&lines.len()), "{lines:?}");
         let mut watch = FillWatch::default();
         let lines: usize = (0..60).map(|now| watch.look(now, &stats(79 + u64::from(now % 2), 0)).len()).sum();
-        assert_eq!(lines, 1, "it is not fine before it has room to spare");
+        assert_eq!(lines, 1, "usage must fall below the lower threshold first");
     }
 
     #[test]
     fn a_full_index_is_named() {
         let full = [ShardStats { index_full: 1, index_bytes_max: 1 << 20, log_full: 1, ..ShardStats::default() }];
-        assert!(FillWatch::default().look(0, &full).concat().contains("the index of its log"));
+        assert!(FillWatch::default().look(0, &full).concat().contains("the in-memory index"));
     }
 
     #[test]
@@ -168,8 +172,8 @@ mod tests {
             [ShardStats { has_tier: true, tier_waiting_bytes: mib << 20, ..stats(95, log_full)[0] }]
         };
         assert!(conditions(&waiting(10, 0)).is_empty());
-        assert!(conditions(&waiting(80, 0))[0].contains("80 % of its log of 100 MiB wait for the tier"));
-        assert!(conditions(&waiting(90, 1))[0].contains("appends are refused until it has taken some"));
+        assert!(conditions(&waiting(80, 0))[0].contains("80 % of the 100 MiB log is pending upload"));
+        assert!(conditions(&waiting(90, 1))[0].contains("Appends are rejected until uploads free space"));
     }
 
     #[test]
@@ -177,6 +181,6 @@ mod tests {
         assert!(conditions(&stats(79, 0)).is_empty());
         assert!(conditions(&stats(80, 0))[0].starts_with("shard 0: 80 %"));
         let two = [stats(10, 0)[0], stats(95, 1)[0]];
-        assert!(conditions(&two).concat().starts_with("shard 1: its log is full"));
+        assert!(conditions(&two).concat().starts_with("shard 1: the log is full"));
     }
 }

@@ -1,4 +1,7 @@
-//! A front's thread: one runtime, one port to the shards, one listener, and nothing that another thread touches.
+//! The worker thread: a single-threaded Tokio runtime with its own listener and its own queues to the shards.
+//!
+//! This module builds the worker's state, spawns its background tasks and follows the shutdown phases. No other thread
+//! accesses a worker's connections or requests.
 
 mod dispatch;
 mod listen;
@@ -47,44 +50,44 @@ use crate::store::Store;
 use crate::tls::Tls;
 use listen::Door;
 
-/// What a front is made of; moves to its thread.
+/// The inputs from which a worker is built. Moved to the worker's thread.
 pub(crate) struct Seed {
-    /// Its listener.
+    /// The worker's listening socket.
     pub(crate) listener: std::net::TcpListener,
-    /// TLS, unless the port is in clear text.
+    /// TLS configuration, or `None` for plaintext.
     pub(crate) tls: Option<Tls>,
-    /// The shards that run on its thread.
+    /// The shards that run on the worker's thread.
     pub(crate) shards: Vec<HostedShard>,
-    /// Its way to the shards.
+    /// The worker's queues to the shards.
     pub(crate) port: FrontPort,
-    /// Basins and placement.
+    /// Basin lookup and stream placement.
     pub(crate) router: Router,
-    /// Who is let in.
+    /// Authenticates requests.
     pub(crate) gate: Gate,
-    /// Other nodes, where there are any.
+    /// Cluster resources, or `None` on a single node.
     pub(crate) cluster: Option<ClusterSeat>,
-    /// Told to all fronts when the first may let somebody in.
+    /// Startup barrier. The first worker releases it when clients may be accepted.
     pub(crate) ready: Ready,
-    /// The limits that the settings give, for all fronts.
+    /// The rate limiter state that all workers share, if limits are configured.
     pub(crate) limits: Option<Arc<admission::Shared>>,
-    /// Its counters.
+    /// The worker's metrics.
     pub(crate) metrics: Arc<FrontMetrics>,
-    /// Where it puts what it meters.
+    /// Destination of the worker's usage counts.
     pub(crate) totals: Arc<Totals>,
-    /// Its way to ask for what was metered.
+    /// Client for usage queries.
     pub(crate) asker: Asker,
-    /// The page of `/metrics`.
+    /// Renders the `/metrics` page.
     pub(crate) scrape: Arc<dyn Fn() -> String + Send + Sync>,
-    /// How the server is.
+    /// Health of the node.
     pub(crate) health: Health,
-    /// How far the process is on its way out. The front ends when the sender is gone.
+    /// The current shutdown phase. The worker exits when the sender is dropped.
     pub(crate) phase: watch::Receiver<Phase>,
 }
 
-/// Runs a front until the process ends it.
+/// Runs a worker until the process shuts it down.
 ///
 /// # Errors
-/// When the runtime cannot be made or the listener cannot be watched.
+/// Fails if the runtime cannot be created or the listener cannot be registered with it.
 pub(crate) fn run(seed: Seed, settings: &Settings) -> std::io::Result<()> {
     let affinity = settings.pin_threads.then(Affinity::current).flatten();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -154,7 +157,7 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
         metrics,
     });
     let store = front.back.store.clone();
-    vital("pump", async move { store.pump().await });
+    vital("shard reply pump", async move { store.pump().await });
     if let (Some(seat), Some(links)) = (cluster, links) {
         if is_first {
             start_monitoring(&front, seat.peers.clone());
@@ -163,7 +166,7 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
         begin_cluster(&front, seat, links, health, is_first)?;
     }
     let sweeping = Rc::clone(&front);
-    vital("sweep", async move {
+    vital("timeout scan", async move {
         let sessions = Rc::clone(&sweeping.sessions);
         let watch = Rc::clone(&sweeping.watch);
         let metering = Rc::clone(&sweeping);
@@ -181,11 +184,11 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
         sweeping.watch.sweep(every_second).await;
     });
     let watch = Rc::clone(&front.watch);
-    vital("relief", async move { watch.relieve().await });
+    vital("memory eviction", async move { watch.relieve().await });
     let watch = Rc::clone(&front.watch);
-    vital("turns to send", async move { watch.send_turns.keep().await });
+    vital("send scheduler", async move { watch.send_turns.keep().await });
     watch_tokens(&front);
-    // In a cluster that may wait for other nodes. Who is stopped meanwhile ends as ever.
+    // In a cluster, startup may wait for other nodes. A shutdown during that wait follows the normal path.
     let mut stopped = phase.clone();
     let goes_on = tokio::select! {
         biased;
@@ -200,11 +203,11 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
             tracing::warn!("{notice}");
         }
         let (store, router) = (front.back.store.clone(), front.back.router.clone());
-        vital("storage meter", storage::record_hours(store, router, stored));
+        vital("storage usage recorder", storage::record_hours(store, router, stored));
         let front = Rc::clone(&front);
         if !front.back.store.classes().is_empty() {
             vital(
-                "sweep of claims",
+                "claim cleanup",
                 async move { front.back.sweep_claims(|| !front.health.classes().is_empty()).await },
             );
         }
@@ -226,14 +229,14 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
     }
     if front.back.ending.phase() == Phase::Closing {
         let left = async {
-            // The sender is kept by a task that never ends.
+            // The task that owns the sender never exits.
             let _ = port_closed.await;
             front.watch.emptied().await;
         };
         if tokio::time::timeout(CLOSE_TIME_MAX, left).await.is_err() {
             tracing::info!(
                 connections = front.watch.len(),
-                "the last clients did not take their leave: they are cut off"
+                "shutdown timeout expired; closing the remaining client connections"
             );
         }
     }
@@ -241,7 +244,7 @@ async fn serve(seed: Seed, settings: &Settings, affinity: Option<Affinity>) -> s
     Ok(())
 }
 
-/// Opens links to other nodes, and takes in theirs.
+/// Connects to the other nodes and starts accepting their connections.
 fn begin_cluster(
     front: &Rc<Front>,
     seat: ClusterSeat,
@@ -259,13 +262,13 @@ fn begin_cluster(
         tokio::task::spawn_local(cluster::grow(Rc::clone(&door)));
         tokio::task::spawn_local(cluster::restart_on_lost_state(Rc::clone(&door)));
         tokio::task::spawn_local(cluster::watch_tiers(Rc::clone(&door)));
-        vital("greetings", Rc::clone(&links).greet());
+        vital("peer handshakes", Rc::clone(&links).greet());
         let front = Rc::clone(front);
-        vital("news of the other nodes", async move { front.back.hear_news().await });
+        vital("metadata refresh", async move { front.back.hear_news().await });
     }
     let listener = TcpListener::from_std(seat.listener)?;
-    vital("links", links.keep(move |token, outcome| store.settle(&router, token, outcome)));
-    vital("port for other nodes", door.accept(listener));
+    vital("peer connections", links.keep(move |token, outcome| store.settle(&router, token, outcome)));
+    vital("peer listener", door.accept(listener));
     Ok(())
 }
 
@@ -291,7 +294,7 @@ async fn report_grpc_health(front: Rc<Front>, services: Rc<Services>) {
     }
 }
 
-/// Wakes the sessions when a token has gone, so that its own end.
+/// Wakes all sessions when a token is removed, so that the sessions of that token end.
 fn watch_tokens(front: &Rc<Front>) {
     let gone = Arc::new(tokio::sync::Notify::new());
     let sessions = Rc::clone(&front.sessions);
@@ -299,7 +302,7 @@ fn watch_tokens(front: &Rc<Front>) {
         let gone = Arc::clone(&gone);
         move || gone.notify_one()
     });
-    vital("token watch", async move {
+    vital("token revocation watcher", async move {
         loop {
             gone.notified().await;
             sessions.wake_all();
@@ -307,7 +310,7 @@ fn watch_tokens(front: &Rc<Front>) {
     });
 }
 
-/// Spawns what a front cannot be without: its end, or a panic in it, ends the process.
+/// Spawns a task that the worker cannot run without. If the task returns or panics, the process exits.
 fn vital(name: &'static str, future: impl Future<Output = ()> + 'static) {
     tokio::task::spawn_local(async move {
         let mut future = pin!(future);
@@ -315,14 +318,14 @@ fn vital(name: &'static str, future: impl Future<Output = ()> + 'static) {
             catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))).unwrap_or(std::task::Poll::Ready(()))
         })
         .await;
-        tracing::error!("a front has lost its {name}: the process stops");
+        tracing::error!(task = name, "essential worker task stopped; exiting");
         crate::log::exit(EXIT_FRONT);
     });
 }
 
-/// Connections get this long to end once the port is closed; then they are cut off.
+/// Time for connections to finish after the listener closes. The remaining ones are then dropped.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(1500);
 /// Time between updates of the gRPC health status.
 const GRPC_HEALTH_INTERVAL: Duration = Duration::from_millis(250);
-/// How often sessions are looked at for clients that take nothing, in seconds.
+/// Interval between scans for sessions whose clients have stopped reading, in seconds.
 const SESSIONS_SWEEP_SECS: u32 = 5;

@@ -1,4 +1,4 @@
-//! How a server is, for all its doors.
+//! The health of a node, shared by the HTTP, gRPC and peer endpoints.
 
 pub(crate) mod caught_up;
 pub(crate) mod events;
@@ -15,7 +15,7 @@ use crate::certificates::Watched;
 use crate::trouble::Trouble;
 use crate::{clock, fill};
 
-/// What its shards, its tier and its certificates say.
+/// A handle to the health state of the shards, the tier and the certificates.
 #[derive(Clone)]
 pub(crate) struct Health {
     /// Weak, so that a health check in progress does not keep the shards from stopping.
@@ -31,13 +31,13 @@ impl Health {
         Self { node: Arc::downgrade(node), readiness: Arc::new(Readiness::new(groups)), tier, certificates }
     }
 
-    /// What the shards say.
+    /// Returns the latest statistics of each shard.
     #[must_use]
     pub(crate) fn shards(&self) -> Vec<ShardStats> {
         self.node.upgrade().map(|node| node.stats()).unwrap_or_default()
     }
 
-    /// The storage classes that this node serves just now.
+    /// Returns the name and statistics of each storage-class shard that this node currently serves.
     #[must_use]
     pub(crate) fn classes(&self) -> Vec<(&'static str, ShardStats)> {
         self.node.upgrade().map(|node| node.class_stats()).unwrap_or_default()
@@ -74,12 +74,12 @@ impl Health {
         }
     }
 
-    /// What is wrong with the tier.
+    /// Returns the health state of the tier.
     pub(crate) fn tier(&self) -> &Trouble {
         &self.tier
     }
 
-    /// A line for each thing that somebody should look at, and none when all is well.
+    /// Returns one line for each condition that needs an operator's attention. Empty if the node is healthy.
     #[must_use]
     pub(crate) fn conditions(&self) -> Vec<String> {
         let mut lines = fill::conditions(&self.shards());

@@ -1,4 +1,5 @@
-//! Runs a shard as a task of its front's runtime (the inline driver): bursts while there is work, else sleeps on its eventfd.
+//! Runs a shard as a task on its worker's runtime (the inline driver). The task processes bursts while there is work,
+//! and otherwise sleeps on the shard's eventfd.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -11,11 +12,12 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Runs the shard until the node stops, and then never ends: what still runs on this front may count on it.
+/// Runs the shard until the node stops, and then stays pending forever, because other tasks of this worker may still
+/// depend on it.
 pub(crate) async fn run(shard: RunningShard) {
     match Host::new(shard) {
         Ok(mut host) => poll_fn(|cx| host.poll(cx)).await,
-        Err(error) => tracing::error!("a front cannot hear its shard: {error}"),
+        Err(error) => tracing::error!(%error, "cannot register the shard's eventfd with the worker runtime"),
     }
 }
 
@@ -23,7 +25,7 @@ struct Host {
     shard: RunningShard,
     rang: AsyncFd<std::os::fd::OwnedFd>,
     timer: Pin<Box<Sleep>>,
-    /// When the timer rings, on the shard's clock; none when it rang.
+    /// Deadline of the timer on the shard's clock, or `None` after it has fired.
     timer_at_us: Option<u64>,
     asleep: bool,
 }
@@ -33,7 +35,7 @@ impl Host {
         let fd = shard.eventfd().try_clone_to_owned()?;
         #[expect(
             deprecated,
-            reason = "its successor is unsafe, for types whose descriptor may change; OwnedFd's does not"
+            reason = "the replacement is unsafe because a descriptor could change, but that of an OwnedFd cannot"
         )]
         let rang = AsyncFd::with_interest(fd, Interest::READABLE)?;
         Ok(Self { shard, rang, timer: Box::pin(sleep_until(Instant::now())), timer_at_us: None, asleep: false })
@@ -48,16 +50,17 @@ impl Host {
         let until = loop {
             let count = self.shard.burst();
             if self.shard.holds_write() {
-                // Mail passes two tasks. Who yields is woken when none has anything left to do, or some dozen have had their turn.
+                // Peer messages pass through two tasks before they are sent. A yielding task is woken when no other
+                // task is runnable, or after a few dozen have run.
                 let _ = pin!(yield_now()).poll(cx);
                 return Poll::Pending;
             }
             if count > 1 || laps.next().is_none() {
-                // Whoever was answered runs first; what they ask comes with the next burst.
+                // Let the tasks that received replies run first, so that their next requests join the next burst.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            // A lone request is mostly all there is, and then this spares another turn of the runtime.
+            // A single request is usually the only one, so checking here saves a round through the runtime.
             match self.shard.rest(cx.waker()) {
                 HostedRest::None => {}
                 HostedRest::Until(until) => break until,
@@ -77,23 +80,23 @@ impl Host {
                 return Poll::Pending;
             }
         }
-        // Readiness of an earlier ring is stale: the eventfd was emptied since.
+        // Clear stale readiness: the eventfd has been drained since it was signalled.
         while self.take_ring(cx).is_some() {}
         Poll::Pending
     }
 
-    /// Takes the readiness of the eventfd, or registers for it.
+    /// Consumes the readiness of the eventfd, or registers the task for it.
     fn take_ring(&self, cx: &mut Context<'_>) -> Option<()> {
         match self.rang.poll_read_ready(cx) {
             Poll::Ready(Ok(mut guard)) => {
                 guard.clear_ready();
                 Some(())
             }
-            Poll::Ready(Err(error)) => panic!("an eventfd of ours cannot be watched: {error}"),
+            Poll::Ready(Err(error)) => panic!("cannot poll the shard's eventfd: {error}"),
             Poll::Pending => None,
         }
     }
 }
 
-/// Bursts of no more than one thing before others on this thread have their turn. An append takes two.
+/// Maximum number of consecutive bursts with at most one event before the task yields. An append takes two.
 const LAPS_MAX: usize = 3;

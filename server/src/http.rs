@@ -1,4 +1,4 @@
-//! HTTP on a front: connections, routes and sessions. Everything here belongs to one thread.
+//! The HTTP layer of a worker: connections, routes and sessions. All state here belongs to one thread.
 
 pub(crate) mod about;
 pub(crate) mod answer;
@@ -41,34 +41,34 @@ use origin::Doorway;
 use session::Sessions;
 use watch::Watch;
 
-/// One front: what its connections share.
+/// The state that the connections of one worker share.
 pub(crate) struct Front {
-    /// What stands behind it.
+    /// The protocol-independent services behind the API.
     pub(crate) back: Back,
-    /// Whether `/metrics` is served to everybody.
+    /// If true, `/metrics` requires no token.
     pub(crate) open_metrics: bool,
-    /// Counters of this front.
+    /// The metrics of this worker.
     pub(crate) metrics: Arc<FrontMetrics>,
-    /// The page of `/metrics`, over all fronts.
+    /// Renders the `/metrics` page for all workers.
     pub(crate) scrape: Arc<dyn Fn() -> String + Send + Sync>,
-    /// How the server is.
+    /// Health of the node.
     pub(crate) health: Health,
     /// Runs the check behind `/caughtupz`.
     pub(crate) caught_up: CaughtUpCheck,
-    /// Connections and their clocks.
+    /// Open connections and their timeouts.
     pub(crate) watch: Rc<Watch>,
     /// Open sessions.
     pub(crate) sessions: Rc<Sessions>,
-    /// What tokens, basins and streams may do.
+    /// Rate and session limits of tokens, basins and streams.
     pub(crate) limits: Limits,
-    /// None without a limit.
+    /// Rate limit for catch-up reads, if one is configured.
     pub(crate) catch_up_rate: Option<Rc<catch_up::CatchUpRate>>,
-    /// Who may come in, and which pages may read answers.
+    /// Host and CORS policy.
     pub(crate) doorway: Doorway,
 }
 
 impl Front {
-    /// Moves on to a later phase and tells connections and sessions.
+    /// Advances to a later shutdown phase and notifies connections and sessions.
     pub(crate) fn enter(&self, phase: Phase) {
         self.back.ending.enter(phase);
         self.watch.enter(phase);

@@ -1,4 +1,4 @@
-//! `millrace inspect DIR`: what a data directory holds, for people.
+//! `millrace inspect`: prints the contents of a data directory and checks whether it can be recovered.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use engine::shard::{SegmentReport, ShardReport};
 use crate::node::{EXIT_DAMAGED, EXIT_IN_USE, EXIT_SETTINGS, refuse};
 use crate::peers::membership::Membership;
 
-/// The flags of `inspect`.
+/// Arguments of `millrace inspect`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// The data directory; no server may be using it
+    /// Data directory to inspect. It must not be in use by a server
     dir: PathBuf,
-    /// Every extent on a line of its own
+    /// List every extent (one group commit in the log)
     #[arg(long)]
     extents: bool,
-    /// Every stream on a line of its own
+    /// List every stream with its range of sequence numbers
     #[arg(long)]
     streams: bool,
 }
 
-/// Prints what is in a data directory; fails when a start on it would be refused.
+/// Prints the contents of a data directory. Fails if a server could not start on it.
 #[must_use]
 pub(crate) fn inspect(args: &InspectArgs) -> ExitCode {
     let nodes = match Membership::load(&args.dir) {
@@ -74,17 +74,17 @@ fn print_shard(report: &ShardReport, args: &InspectArgs) -> bool {
     match &report.recovery {
         Ok(recovered) => {
             println!(
-                "  a start would replay {} ({} KiB), cut off {}, and find {} and {}",
+                "  recovery would replay {} ({} KiB), truncate {}, and find {} and {}",
                 count(recovered.extents_count, "extent"),
                 recovered.replayed_bytes >> 10,
-                count(recovered.torn_count, "torn one"),
+                count(recovered.torn_count, "torn extent"),
                 count(report.basins.len() as u64, "basin"),
                 count(report.streams.len() as u64, "stream")
             );
             true
         }
         Err(refusal) => {
-            println!("  a start would be REFUSED: {refusal}");
+            println!("  recovery would FAIL: {refusal}");
             false
         }
     }
@@ -94,9 +94,9 @@ fn print_segment(report: &SegmentReport, each_extent: bool) {
     let damaged = report.extents.iter().filter(|e| !e.is_whole).count();
     let bytes: usize = report.extents.iter().map(|e| e.header.extent_bytes()).sum();
     let state = match (report.format, damaged) {
-        (None, _) => "header damaged or of another log".to_owned(),
-        (Some(format), 0) => format!("format {format}, checksums good"),
-        (Some(format), damaged) => format!("format {format}, {} DAMAGED or torn", count(damaged as u64, "extent")),
+        (None, _) => "header is corrupt or belongs to another log".to_owned(),
+        (Some(format), 0) => format!("format {format}, checksums valid"),
+        (Some(format), damaged) => format!("format {format}, {} CORRUPT or torn", count(damaged as u64, "extent")),
     };
     let extents = count(report.extents.len() as u64, "extent");
     println!("  {:016x}.seg  {extents}, {} KiB, {state}", report.segment.0, bytes >> 10);
@@ -113,14 +113,14 @@ fn print_segment(report: &SegmentReport, each_extent: bool) {
             header.frames_count,
             header.epoch,
             header.durable_lsn.0,
-            if extent.is_whole { "good" } else { "DAMAGED or torn" }
+            if extent.is_whole { "valid" } else { "CORRUPT or torn" }
         );
     }
 }
 
 fn print_streams(report: &ShardReport, basins: &BTreeMap<u64, &str>) {
     for stream in &report.streams {
-        let basin = basins.get(&stream.basin_id).copied().unwrap_or("(basin is gone)");
+        let basin = basins.get(&stream.basin_id).copied().unwrap_or("(deleted basin)");
         let deleting = if stream.is_deleting { ", being deleted" } else { "" };
         println!("  stream {basin} {:?}: records {}..{}{deleting}", stream.name, stream.trim_point, stream.tail);
     }

@@ -1,32 +1,32 @@
-//! A limit that is reached: whose and of what. The admission finds it, the metrics count it, the client is told.
+//! The error for an exceeded rate or session limit, shared by the rate limiter, the metrics and the API.
 
 use api::{ApiError, Code};
 
-/// A limit is reached; nothing has happened.
+/// A request exceeded a limit and had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limited {
-    /// Whose.
+    /// The entity that the limit applies to.
     pub(crate) scope: Scope,
-    /// Of what.
+    /// The limited quantity.
     pub(crate) kind: Kind,
-    /// How many of these, per second or at once.
+    /// The configured limit: per second for rates, concurrent for sessions.
     pub(crate) most: u64,
-    /// When to try again, in nanoseconds from now.
+    /// Time to wait before a retry, in nanoseconds.
     pub(crate) retry_after_ns: u64,
 }
 
-/// Whose limit it is.
+/// The entity that a limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The access token's; requests without one are not limited by it.
+    /// An access token. Does not apply to requests without a token.
     Token,
-    /// The basin's.
+    /// A basin.
     Basin,
-    /// The stream's.
+    /// A stream.
     Stream,
 }
 
-/// What there is too much of.
+/// The quantity that a limit restricts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Batches.
@@ -38,7 +38,7 @@ pub(crate) enum Kind {
 }
 
 impl Scope {
-    /// The word for it.
+    /// Returns the name used in messages and metric labels.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl Scope {
 }
 
 impl Kind {
-    /// The word for it.
+    /// Returns the name used in metric labels.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
@@ -62,23 +62,23 @@ impl Kind {
 }
 
 impl From<Limited> for ApiError {
-    /// 429 `rate_limited`, with the time to come again rounded up.
+    /// Converts to 429 `rate_limited`, with the retry delay rounded up to milliseconds.
     fn from(limited: Limited) -> Self {
         let Limited { scope, kind, most, retry_after_ns } = limited;
         let scope = scope.as_str();
         let text = match kind {
-            Kind::Appends => format!("this {scope} takes {most} appends per second, and had them: try again later"),
+            Kind::Appends => format!("this {scope} exceeded its limit of {most} appends per second; retry later"),
             Kind::Bytes => {
-                format!("this {scope} takes {most} metered bytes of appends per second, and had them: try again later")
+                format!("this {scope} exceeded its limit of {most} metered bytes of appends per second; retry later")
             }
-            Kind::Sessions => format!("this {scope} may have {most} open sessions, and has them: close one"),
+            Kind::Sessions => format!("this {scope} reached its limit of {most} open sessions; close one and retry"),
         };
         let retry_after_ms = u32::try_from(retry_after_ns.div_ceil(1_000_000)).unwrap_or(u32::MAX);
         Self { retry_after_ms: Some(retry_after_ms), ..Self::new(Code::RateLimited, text) }
     }
 }
 
-/// Every scope, in the order in which locks are taken.
+/// All scopes, in lock order.
 pub(crate) const SCOPES: [Scope; 3] = [Scope::Token, Scope::Basin, Scope::Stream];
-/// Every kind.
+/// All limit kinds.
 pub(crate) const KINDS: [Kind; 3] = [Kind::Appends, Kind::Bytes, Kind::Sessions];

@@ -1,4 +1,4 @@
-//! Where a server listens, as people write it: `127.0.0.1:8080`, `localhost:8080`, `:8080`, `8080`.
+//! Listen addresses: parsing (`127.0.0.1:8080`, `localhost:8080`, `:8080`, `8080`), name resolution and binding.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -12,36 +12,36 @@ use serde::Deserialize;
 
 use crate::log;
 
-/// An address and a port.
+/// An IP address or host name, with a port.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "Written")]
+#[serde(try_from = "RawListenAddress")]
 pub(crate) struct ListenAddress {
     address: SocketAddr,
     /// The host name, until [`ListenAddress::resolve`] has replaced the placeholder IP address in `address`.
     name: Option<String>,
 }
 
-/// In a file, a port may be a bare number.
+/// A listen address as written in a configuration file, where a port may be a bare number.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Written {
+enum RawListenAddress {
     Port(u16),
     Text(String),
 }
 
-impl TryFrom<Written> for ListenAddress {
+impl TryFrom<RawListenAddress> for ListenAddress {
     type Error = String;
 
-    fn try_from(written: Written) -> Result<Self, String> {
-        match written {
-            Written::Port(port) => Ok(Self::of_this_machine(port)),
-            Written::Text(text) => text.parse(),
+    fn try_from(raw: RawListenAddress) -> Result<Self, String> {
+        match raw {
+            RawListenAddress::Port(port) => Ok(Self::of_this_machine(port)),
+            RawListenAddress::Text(text) => text.parse(),
         }
     }
 }
 
 impl ListenAddress {
-    /// Only this machine reaches it.
+    /// Returns the IPv4 loopback address with this port.
     #[must_use]
     pub(crate) const fn of_this_machine(port: u16) -> Self {
         Self { address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port), name: None }
@@ -83,7 +83,7 @@ fn look_up(name: &str, port: u16, must_be_local: bool) -> std::io::Result<Socket
         !TcpListener::bind((address.ip(), 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
     };
     let addresses = (name, port).to_socket_addrs()?.filter(|address| !must_be_local || is_local(address));
-    // Most clients on this machine ask for 127.0.0.1, and one name gets one address.
+    // A name gets only one address. Prefer IPv4, because most local clients connect to 127.0.0.1.
     let preferred = addresses.min_by_key(SocketAddr::is_ipv6);
     preferred.ok_or_else(|| std::io::Error::other("it has no address on this machine"))
 }
@@ -116,19 +116,19 @@ impl FromStr for ListenAddress {
         if let Ok(port) = text.parse() {
             return Ok(Self::of_this_machine(port));
         }
-        let wrong = "it must be ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
+        let wrong = "expected ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses)";
         let (name, port) = text.rsplit_once(':').ok_or(wrong)?;
         let port = port.parse().map_err(|_| wrong)?;
-        // What is left of an address of version 6 without its brackets.
+        // A remaining colon indicates an IPv6 address without brackets.
         if name.contains(':') {
-            return Err(format!("{wrong}; an IPv6 address stands in brackets, like [::1]:8080"));
+            return Err(format!("{wrong}; put an IPv6 address in brackets, as in [::1]:8080"));
         }
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port);
         Ok(Self { address, name: (!name.is_empty()).then(|| name.to_owned()) })
     }
 }
 
-/// Where other nodes come in; nowhere on a server that is alone.
+/// The listen address for peer connections. `None` on a standalone server.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct PeerListen(pub(crate) Option<ListenAddress>);
 
@@ -167,12 +167,14 @@ impl FromStr for PeerListen {
     }
 }
 
-/// Opens one listener per front on the same address. The kernel spreads connections over them.
+/// Opens one `SO_REUSEPORT` listener for each worker. The kernel distributes connections among them.
 ///
 /// # Errors
-/// When the address is in use, even by a process that would share it, or not ours.
+///
+/// If the address is not local or is in use, even by a process that also uses `SO_REUSEPORT`.
 pub(crate) fn bind(address: SocketAddr, fronts_count: u16) -> std::io::Result<(SocketAddr, Vec<TcpListener>)> {
-    // Without REUSEPORT first: two servers must not share a port by accident. It also finds the port when 0 is asked for.
+    // Bind without SO_REUSEPORT first, so that two servers cannot share a port by accident. This also picks a free port
+    // if the port is 0.
     let probe = socket(address, false)?;
     let address = probe.local_addr()?;
     drop(probe);
@@ -191,7 +193,7 @@ fn socket(address: SocketAddr, shared: bool) -> std::io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Connections that the kernel keeps for us until we accept them.
+/// Maximum number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 4096;
 const RESOLVE_WAIT_MAX: Duration = Duration::from_secs(300);
 const RESOLVE_PAUSE: Duration = Duration::from_millis(500);
@@ -205,7 +207,7 @@ mod tests {
     fn a_port_is_not_shared_with_another_server() {
         let (address, _listeners) = bind(SocketAddr::from(([127, 0, 0, 1], 0)), 2).expect("a free port");
         assert_ne!(address.port(), 0);
-        assert_eq!(bind(address, 1).expect_err("it is taken").kind(), ErrorKind::AddrInUse);
+        assert_eq!(bind(address, 1).expect_err("the port is in use").kind(), ErrorKind::AddrInUse);
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! The log of `serve`, on stderr. Nothing that is written for humans fails, or makes anybody wait who serves.
+//! Non-blocking logging to stderr for `millrace serve`.
 //!
-//! Lines go through [`queue::Queue`] to a thread of their own. Panics are lines of the log like any other.
+//! Log lines pass through a bounded [`queue::Queue`] to a dedicated thread, so a slow or closed stderr never blocks or
+//! fails a serving thread. Panics are logged in the same way.
 
 mod queue;
 
@@ -19,22 +20,22 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::queue::Queue;
 
-/// What waits for the log's reader.
+/// Log lines that have not been written yet.
 static QUEUE: Queue = Queue::new();
-/// Set once the log has begun.
+/// Set once logging has started.
 static LOG: OnceLock<Log> = OnceLock::new();
-/// At the end of the process, lines that were said get this long to be written.
+/// Maximum time to wait for queued lines to be written when the process exits.
 const END_TIME_MAX: Duration = Duration::from_millis(500);
-/// What stdout is given to take the banner; then it is left to itself.
+/// Maximum time to wait for stdout to accept the banner. After that the write continues in the background.
 const BANNER_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// How a line looks.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// An object in JSON per line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -43,32 +44,35 @@ struct Log {
     filter: reload::Handle<EnvFilter, Registry>,
 }
 
-/// Reads a filter.
+/// Parses a log filter.
 ///
 /// # Errors
-/// When it is none. The text is for the operator.
+///
+/// A message for the operator, if the filter is invalid.
 pub(crate) fn filter(text: &str) -> Result<EnvFilter, String> {
-    // A bucket that is away is told of once. Its client has a line for each attempt of each request.
+    // The server logs a bucket outage once, whereas `object_store` logs every attempt of every request.
     let directives = if text == "info" { "info,object_store=warn" } else { text };
     EnvFilter::try_new(directives).map_err(|e| {
-        format!("the setting `log` is `{text}`, which is no filter ({e}): write a level (error, warn, info, debug, trace, off), or TARGET=LEVEL with commas between them")
+        format!("invalid log-filter `{text}`: {e}. Use a level (error, warn, info, debug, trace, off) or a \
+         comma-separated list of TARGET=LEVEL")
     })
 }
 
-/// Begins the log: from now on panics go there, too.
+/// Starts logging, and redirects panics to the log.
 ///
 /// # Errors
-/// When there can be no thread. The text is for the operator.
+///
+/// A message for the operator, if stderr cannot be duplicated or the log thread cannot be started.
 pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> {
-    // A descriptor of our own: the handle of the standard library has a lock, which the writer would keep while it waits.
-    let out = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("cannot open the log: {e}"))?;
+    // Duplicate the descriptor, because the writer would hold the lock of `io::stderr()` while it is blocked.
+    let out = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("cannot open stderr for logging: {e}"))?;
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || QUEUE.write_all(File::from(out), say_dropped))
-        .map_err(|e| format!("cannot start the log's thread: {e}"))?;
+        .map_err(|e| format!("cannot start the log thread: {e}"))?;
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
-    // What goes wrong in a formatter would go to stderr past the queue.
+    // Formatter errors would bypass the queue and go directly to stderr.
     let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(Lines);
     let begun = match format {
         LogFormat::Text => registry.with(lines.with_ansi(has_colours())).try_init(),
@@ -77,64 +81,65 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
             registry.with(lines.with_current_span(false).with_span_list(false)).try_init()
         }
     };
-    begun.map_err(|e| format!("cannot begin the log: {e}"))?;
+    begun.map_err(|e| format!("cannot initialize logging: {e}"))?;
     let is_first = LOG.set(Log { format, filter: handle }).is_ok();
-    assert!(is_first, "the log begins once");
+    assert!(is_first, "logging is started only once");
     std::panic::set_hook(Box::new(log_panic));
     engine::driver::before_exit(end);
     Ok(())
 }
 
-/// Puts another filter in force.
+/// Replaces the active log filter.
 ///
 /// # Errors
-/// When there is no log. The text is for the operator.
+///
+/// A message for the operator, if logging has not been started.
 pub(crate) fn refilter(filter: EnvFilter) -> Result<(), String> {
-    let log = LOG.get().ok_or("there is no log")?;
+    let log = LOG.get().ok_or("logging has not been started")?;
     log.filter.reload(filter).map_err(|e| e.to_string())
 }
 
-/// Lines that were dropped since the start.
+/// Returns the number of log lines dropped since the process started.
 #[must_use]
 pub(crate) fn dropped_total() -> u64 {
     QUEUE.dropped_total()
 }
 
-/// Says why the process does not run: in the log, or on stderr while there is none.
+/// Reports a fatal error in the log, or directly on stderr if logging has not started.
 pub(crate) fn refuse(status: u8, why: &str) {
     match LOG.get().map(|log| log.format) {
-        Some(LogFormat::Json) => tracing::error!(status, "{why}"),
+        Some(LogFormat::Json) => tracing::error!(status, error = %why, "exiting after a fatal error"),
         Some(LogFormat::Text) => QUEUE.push(format!("millrace: {why}\n").as_bytes()),
-        // Who reads no stderr is told by the status.
+        // If this write fails, the exit status still reports the failure.
         None => warn_on_stderr(why),
     }
     end();
 }
 
-/// For commands that begin no log.
+/// Prints a warning to stderr, for commands that do not start logging.
 pub(crate) fn warn_on_stderr(warning: &str) {
     writeln!(io::stderr(), "millrace: {warning}").unwrap_or_default();
 }
 
-/// Gives lines on their way a moment to arrive.
+/// Waits briefly for queued log lines to be written.
 pub(crate) fn end() {
     if LOG.get().is_some() {
         QUEUE.flush(END_TIME_MAX);
     }
 }
 
-/// Ends the process at once, but for its last lines.
+/// Flushes the log and exits the process immediately.
 pub(crate) fn exit(status: i32) -> ! {
     end();
     std::process::exit(status);
 }
 
-/// Writes to stdout, and waits only a moment for whoever reads it.
+/// Writes to stdout, and waits only briefly if the reader is slow.
 pub(crate) fn print(text: String) {
     let (told, done) = std::sync::mpsc::channel();
     let printing = move || {
         let mut out = io::stdout().lock();
-        // A reader that has gone needs no banner.
+        // Ignore errors: the reader may have closed the pipe.
         let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
         let _ = told.send(());
     };
@@ -142,36 +147,36 @@ pub(crate) fn print(text: String) {
         Ok(_) => {
             let _ = done.recv_timeout(BANNER_TIME_MAX);
         }
-        Err(error) => tracing::warn!("what is in force cannot be printed: {error}"),
+        Err(error) => tracing::warn!(%error, "failed to start the thread that prints the banner"),
     }
 }
 
-/// Colours are for terminals, and for people who want them.
+/// Returns whether to use colours: stderr is a terminal, and `NO_COLOR` is unset or empty.
 fn has_colours() -> bool {
     let unwanted = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     io::stderr().is_terminal() && !unwanted
 }
 
 fn say_dropped(lines: u64) {
-    tracing::warn!(lines, "lines of this log were dropped: they could not be written, or nobody read them");
+    tracing::warn!(lines, "log lines dropped because stderr was blocked or not writable");
 }
 
-/// In place of the standard library's hook, which waits for stderr.
+/// Logs a panic. Replaces the default hook, which blocks on stderr.
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("unnamed");
     let place = panic.location().map(ToString::to_string).unwrap_or_default();
-    let why = panic.payload_as_str().unwrap_or("something that is no text");
-    // Only when RUST_BACKTRACE asks for it.
+    let why = panic.payload_as_str().unwrap_or("(non-string panic payload)");
+    // Captures a backtrace only if RUST_BACKTRACE is set.
     let backtrace = std::backtrace::Backtrace::capture();
     if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
-        tracing::error!(%backtrace, "thread {name} panicked at {place}: {why}");
+        tracing::error!(thread = %name, location = %place, reason = %why, %backtrace, "thread panicked");
     } else {
-        tracing::error!("thread {name} panicked at {place}: {why}");
+        tracing::error!(thread = %name, location = %place, reason = %why, "thread panicked");
     }
 }
 
-/// Makes the writer of one line.
+/// A writer that pushes each formatted line to the queue.
 struct Lines;
 
 impl MakeWriter<'_> for Lines {
@@ -183,7 +188,7 @@ impl MakeWriter<'_> for Lines {
 }
 
 impl Write for Lines {
-    /// A whole line at a time: so the formatter does it.
+    /// Queues one line. The formatter always writes a whole line at once.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         QUEUE.push(line);
         Ok(line.len())

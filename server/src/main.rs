@@ -1,5 +1,5 @@
-//! The process `millrace`: serves the S2 API over the engine's shards; stops, measures or verifies a server; looks
-//! into a data directory.
+//! The `millrace` binary: the server, which serves the S2 API from the engine's shards, and the tools that operate,
+//! benchmark, verify and inspect it.
 
 mod access;
 mod admission;
@@ -51,11 +51,12 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Extents of all sizes come and go with every commit; the system's allocator asks the kernel for each (docs/performance.md).
+/// Every commit allocates and frees extents of varying sizes, for which the system allocator would call the kernel each
+/// time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A durable stream store that speaks the S2 API.
+/// A durable stream store that implements the S2 API.
 #[derive(Debug, Parser)]
 #[command(name = "millrace", version = version::FULL, arg_required_else_help = true)]
 struct Cli {
@@ -65,30 +66,30 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs the server
+    /// Run the server
     Serve(Box<settings::ServeArgs>),
-    /// Asks a running server to stop, and waits until it has
+    /// Shut a running server down gracefully, and wait until it has exited
     Drain(drain::DrainArgs),
-    /// Shows what a data directory holds
+    /// Show the contents of a data directory, and check its checksums
     Inspect(inspect::InspectArgs),
-    /// Lets real shards live through simulated crashes, damage and full disks
+    /// Run the deterministic simulator, which tests the engine against crashes, corruption and full disks
     Sim(Box<sim::SimArgs>),
-    /// Measures a running server beside the floors of its machine
+    /// Benchmark a server against raw disk and loopback baselines
     Bench(Box<benches::BenchArgs>),
-    /// Makes a data directory out of a tier, when nothing else is left
+    /// Rebuild a data directory from object storage after all disks are lost
     Restore(restore::RestoreArgs),
-    /// Shows what is in a tier, proves it, and estimates what it costs
+    /// List, verify and estimate the cost of the data in object storage
     Tier(tier_tool::TierArgs),
-    /// Makes a cluster of nodes, and shows how it is
+    /// Create, change and inspect a cluster
     Cluster(cluster::command::ClusterArgs),
-    /// Drives a running server with concurrent clients and proves its answers consistent
+    /// Run concurrent clients against a server, and check that the responses are linearizable
     Verify(verify::VerifyArgs),
 }
 
 fn main() -> ExitCode {
     let command = Cli::parse().command;
     match &command {
-        // It goes on serving whoever reads its log, or does not.
+        // The server keeps running even if the reader of its output exits.
         Command::Serve(_) => {}
         Command::Drain(_)
         | Command::Inspect(_)

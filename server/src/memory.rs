@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What the machine has, or what the control group of this process may take of it.
+/// Returns the machine's memory or this process's cgroup limit, whichever is lower, in bytes.
 #[must_use]
 pub(crate) fn machine_bytes() -> u64 {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -17,8 +17,10 @@ fn total_bytes(meminfo: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The least that the group of this process, or one around it, may take. `groups` is `/proc/self/cgroup`, whose lines are
-/// `number:controllers:path`; the second version has no controllers in it.
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, in bytes.
+///
+/// `cgroups` is the content of `/proc/self/cgroup`, whose lines are `number:controllers:path`. In cgroup v2 the list of
+/// controllers is empty.
 fn group_limit(mount: &Path, groups: &str) -> Option<u64> {
     let (second, first) = ("memory.max", "memory.limit_in_bytes");
     let mut limits = Vec::new();
@@ -32,13 +34,13 @@ fn group_limit(mount: &Path, groups: &str) -> Option<u64> {
         };
         let group: PathBuf = root.join(path.trim_start_matches('/'));
         let around = group.ancestors().take_while(|group| group.starts_with(&root));
-        // A group without a limit says so in a word, or by a number that no machine has.
+        // An unlimited cgroup reports `max` (v2) or a huge number (v1).
         limits.extend(around.filter_map(|group| fs::read_to_string(group.join(file)).ok()?.trim().parse::<u64>().ok()));
     }
     limits.into_iter().min()
 }
 
-/// Where the kernel does not tell.
+/// The memory size that is assumed if `/proc/meminfo` cannot be read.
 const MACHINE_BYTES_UNKNOWN: u64 = 4 << 30;
 
 #[cfg(test)]

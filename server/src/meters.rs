@@ -1,9 +1,11 @@
-//! Meters: what was done and how much was moved, by minute and basin, kept for 90 days (s2-wire.md 9.3, 9.4).
+//! Usage metering: operations and bytes per minute and basin, retained for 90 days. It backs S2's metric sets.
 //!
-//! A front counts for itself ([`front`]) and hands over every few seconds; one thread of the process adds it all up and
-//! keeps it in files of its own ([`keeper`], [`file`]). Nothing here is on the way of an append to the disk. A kill loses
-//! the minute that was not written yet; a drain loses nothing. What is stored is not counted but asked of the shards
-//! ([`storage`]). Each node of a cluster counts what came through it; whoever asks one of them gets what all have ([`nodes`]).
+//! Each worker counts locally ([`WorkerMeters`]) and flushes every few seconds. One thread ([`UsageAggregator`]) sums
+//! the counts and stores them in its own files, off the append path. A crash loses the minute that was not yet written;
+//! a graceful shutdown loses nothing.
+//!
+//! Stored bytes are sampled from the shards instead of counted. In a cluster, each node counts its own requests, and a
+//! query sums all nodes.
 
 pub(crate) mod file;
 pub(crate) mod front;

@@ -1,7 +1,7 @@
-//! What `/metrics` shows, in the Prometheus text format.
+//! The `/metrics` page, in the Prometheus text format.
 //!
-//! Each front counts for itself: it alone writes its [`FrontMetrics`] (plain stores, no locked instruction); whoever
-//! scrapes reads those of all fronts.
+//! Each worker is the only writer of its own [`FrontMetrics`], so updates are plain stores without locked instructions.
+//! A scrape adds up the metrics of all workers.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,29 +17,29 @@ use crate::purpose::Purpose;
 use crate::route::ROUTE_NAMES;
 use crate::{log, process, version};
 
-/// A number that one thread writes and any thread reads.
+/// A counter with a single writer thread and any number of readers.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds; only the owning front may.
+    /// Adds `n`. Only the owning worker may call this.
     pub(crate) fn add(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// Subtracts; only the owning front may.
+    /// Subtracts `n`. Only the owning worker may call this.
     pub(crate) fn sub(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_sub(n), Ordering::Relaxed);
     }
 
-    /// The value of now.
+    /// Returns the current value.
     #[must_use]
     pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// [`Latencies`] that one thread counts and any thread reads.
+/// A [`Latencies`] histogram with a single writer thread and any number of readers.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     buckets: [Counter; Latencies::BOUNDED_COUNT + 1],
@@ -47,7 +47,7 @@ pub(crate) struct Histogram {
 }
 
 impl Histogram {
-    /// Counts one value.
+    /// Records one duration, in microseconds.
     pub(crate) fn record(&self, us: u64) {
         self.buckets[Latencies::bucket_of(us)].add(1);
         self.sum_us.add(us);
@@ -61,7 +61,7 @@ impl Histogram {
 /// The stages of a durable append, in order.
 const STAGES: [&str; 5] = ["queue", "commit_wait", "device", "reply", "total"];
 
-/// The statuses that are told apart.
+/// The HTTP statuses that have a label value of their own. 0 stands for all others.
 const STATUSES: [u16; 24] = [
     200, 201, 202, 204, 400, 401, 403, 404, 405, 408, 409, 412, 413, 416, 422, 429, 499, 500, 501, 502, 503, 504, 507,
     0,
@@ -69,37 +69,37 @@ const STATUSES: [u16; 24] = [
 
 type ByLimit = [[Counter; KINDS.len()]; SCOPES.len()];
 
-/// What one front counts.
+/// The metrics of one worker.
 #[derive(Debug)]
 pub(crate) struct FrontMetrics {
     requests: Box<[[Counter; STATUSES.len()]]>,
-    /// By route.
+    /// Request latency by route.
     request_times: Box<[Histogram]>,
     append_stages: [Histogram; STAGES.len()],
-    /// By scope and kind.
+    /// Rate limit counters by scope and kind.
     limited_total: ByLimit,
     limit_waits_total: ByLimit,
-    /// Connections that are open.
+    /// Open client connections.
     pub(crate) connections: Counter,
-    /// Connections accepted since the start.
+    /// Client connections accepted since start-up.
     pub(crate) connections_total: Counter,
-    /// Connections that were turned away because there were too many.
+    /// Connections rejected because the worker had `connections-max` open.
     pub(crate) connections_refused_total: Counter,
-    /// Times that no connection could be accepted for want of a descriptor or memory.
+    /// Failed accepts, caused by a lack of file descriptors or memory.
     pub(crate) accept_failures_total: Counter,
-    /// Connections that were cut because the client sent or took nothing for too long.
+    /// Connections closed because the client neither sent nor read data for too long.
     pub(crate) connections_stalled_total: Counter,
-    /// Connections that were cut because they sent control frames without end.
+    /// Connections closed because the client sent a flood of control frames.
     pub(crate) connections_flooding_total: Counter,
-    /// Append, read and SSE sessions that are open.
+    /// Open append, read and SSE sessions.
     pub(crate) sessions: Counter,
-    /// Requests whose answer is not finished.
+    /// Requests whose response is not complete.
     pub(crate) requests_open: Counter,
-    /// Panics that were caught; each cost its connection.
+    /// Panics caught while serving a connection. Each one closed that connection.
     pub(crate) panics_total: Counter,
-    /// Connections that were cut because a pool of the ledger was full and they were its largest idle holders.
+    /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
     pub(crate) connections_cut_for_memory_total: Counter,
-    /// What the ledger of the front says, by purpose.
+    /// Bytes charged to the worker's memory budget, by category.
     held_bytes: [Counter; Purpose::ALL.len()],
 }
 
@@ -127,32 +127,32 @@ impl Default for FrontMetrics {
 }
 
 impl FrontMetrics {
-    /// Bytes that are held for a purpose.
+    /// Returns the gauge of the bytes that are buffered in a category.
     #[must_use]
     pub(crate) const fn held_bytes(&self, purpose: Purpose) -> &Counter {
         &self.held_bytes[purpose as usize]
     }
 
-    /// Counts a request by its route and the status of its answer, which was there after `us`.
+    /// Records a request by route and response status, with its latency in microseconds.
     pub(crate) fn request(&self, route: usize, status: u16, us: u64) {
         self.request_times[route].record(us);
         let column = STATUSES.iter().position(|s| *s == status).unwrap_or(STATUSES.len() - 1);
         self.requests[route][column].add(1);
     }
 
-    /// What a limit has refused.
+    /// Returns the counter of requests that a rate limit has rejected.
     #[must_use]
     pub(crate) const fn limited_total(&self, limited: Limited) -> &Counter {
         &self.limited_total[limited.scope as usize][limited.kind as usize]
     }
 
-    /// What a limit has made wait.
+    /// Returns the counter of batches that a rate limit has delayed.
     #[must_use]
     pub(crate) const fn limit_waits_total(&self, limited: Limited) -> &Counter {
         &self.limit_waits_total[limited.scope as usize][limited.kind as usize]
     }
 
-    /// Counts the times of a durable append that is answered at `now_us`.
+    /// Records the stage latencies of an append that is acknowledged at `now_us`.
     pub(crate) fn appended(&self, appended: &Appended, now_us: u64) {
         let t = appended.times;
         let stages = [
@@ -168,7 +168,7 @@ impl FrontMetrics {
     }
 }
 
-/// The page that a scraper gets.
+/// Renders the metrics of the process, the workers and the shards.
 #[must_use]
 pub(crate) fn render(
     fronts: &[&FrontMetrics],
@@ -178,25 +178,25 @@ pub(crate) fn render(
     let mut page = Page(String::with_capacity(16 << 10));
     page.0 += &render_build_info();
     let name = "millrace_log_lines_dropped_total";
-    page.head(name, "counter", "Lines of the log that were dropped: they could not be written, or nobody read them.");
+    page.head(name, "counter", "Server log lines dropped because stderr was blocked or not writable.");
     page.line(name, "", log::dropped_total());
     process::render(&mut page.0);
     let name = "millrace_tier_writes_total";
-    page.head(name, "counter", "Requests to buckets that create or list objects.");
+    page.head(name, "counter", "Object storage requests that create or list objects.");
     page.line(name, "", REQUESTS.writes.load(Ordering::Relaxed));
     let name = "millrace_tier_reads_total";
-    page.head(name, "counter", "Requests to buckets that read objects.");
+    page.head(name, "counter", "Object storage requests that read objects.");
     page.line(name, "", REQUESTS.reads.load(Ordering::Relaxed));
     let name = "millrace_tier_failures_total";
-    page.head(name, "counter", "Bucket requests that failed after retries or could not be sent, by operation.");
+    page.head(name, "counter", "Object storage requests that failed after retries or could not be sent, by operation.");
     for operation in Operation::ALL {
         page.line(name, &format!("{{operation=\"{}\"}}", operation.label()), operation.failures_total());
     }
     let name = "millrace_tier_disk_cache_hits_total";
-    page.head(name, "counter", "Reads of the tier that took the disk instead of a request.");
+    page.head(name, "counter", "Tier reads served from the local disk cache instead of object storage.");
     page.line(name, "", REQUESTS.spared.load(Ordering::Relaxed));
     let name = "millrace_recovery_seconds";
-    page.head(name, "gauge", "How long the last start took to read the logs of all shards, in seconds.");
+    page.head(name, "gauge", "Time that the last start-up took to recover the logs of all shards, in seconds.");
     let _ = writeln!(page.0, "{name} {:.3}", recovery_took.as_secs_f64());
     page.requests(fronts);
     page.request_times(fronts);
@@ -211,21 +211,22 @@ pub(crate) fn render(
 #[must_use]
 pub(crate) fn render_build_info() -> String {
     let mut page = Page(String::new());
-    page.head("millrace_build_info", "gauge", "Always 1; the labels say what runs.");
+    page.head("millrace_build_info", "gauge", "Always 1. The labels give the version and commit of the running binary.");
     let labels = format!("{{version=\"{}\",commit=\"{}\"}}", version::VERSION, version::COMMIT);
     page.line("millrace_build_info", &labels, 1);
     page.0
 }
 
-/// What a node of a cluster has on that page as well.
+/// Renders the replication metrics, which only cluster members have.
 #[must_use]
 pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
     type Wait = fn(&Waits) -> &Latencies;
     type Get = fn(&GroupLed) -> String;
     let mut page = Page(String::new());
     let name = "millrace_replication_seconds";
-    let help = "What leaders wait for in seconds, by stage: own_disk and quorum (from when an entry is sent and written until it is \
-        durable there), barrier (until a quorum has said that they still lead, before reads).";
+    let help = "Replication latency on the leader in seconds, by stage: local_sync (until an entry is durable on the \
+     leader's disk), quorum (until it is durable on a quorum), read_index (until a quorum has confirmed \
+     leadership for a read).";
     page.head(name, "histogram", help);
     let stages: [(&str, Wait); 3] =
         [("own_disk", |w| &w.own_disk), ("quorum", |w| &w.quorum), ("barrier", |w| &w.barrier)];
@@ -233,16 +234,23 @@ pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
         page.histogram(name, &format!("stage=\"{stage}\""), shards.iter().map(|shard| get(&shard.waits).clone()));
     }
     let rows: [(&str, &str, Get); 4] = [
-        ("millrace_group_term", "Term of a group that this node leads.", |g| g.term.to_string()),
+        ("millrace_group_term", "Current Raft term of each group that this node leads.", |g| g.term.to_string()),
         (
             "millrace_group_lag_entries",
-            "Entries that its replica furthest behind lacks, of those that are heard.",
+            "Lag of the slowest reachable replica in each group that this node leads, in entries.",
             |g| g.lag_entries.to_string(),
         ),
-        ("millrace_group_lag_seconds", "How old the first of those entries is, at least.", |g| seconds(g.lag_us)),
-        ("millrace_group_disks", "Its replicas that are heard, and lack nothing older than 2 s.", |g| {
-            g.disks_count.to_string()
-        }),
+        (
+            "millrace_group_lag_seconds",
+            "Lower bound on the age of the oldest entry that a reachable replica is missing, in seconds, for each \
+             group that this node leads.",
+            |g| seconds(g.lag_us),
+        ),
+        (
+            "millrace_group_disks",
+            "Replicas that are reachable and at most 2 s behind, for each group that this node leads.",
+            |g| g.disks_count.to_string(),
+        ),
     ];
     for (name, help, get) in rows {
         page.head(name, "gauge", help);
@@ -251,7 +259,7 @@ pub(crate) fn render_replication(shards: &[ReplicationShown]) -> String {
         }
     }
     let name = "millrace_groups_copying";
-    page.head(name, "gauge", "Groups that this node copies from another one just now.");
+    page.head(name, "gauge", "Groups for which this node is currently installing a snapshot.");
     page.line(name, "", shards.iter().filter_map(|shard| shard.copied).count() as u64);
     page.0
 }
@@ -269,7 +277,7 @@ impl Page {
 
     fn requests(&mut self, fronts: &[&FrontMetrics]) {
         let name = "millrace_requests_total";
-        self.head(name, "counter", "HTTP requests answered, by route and status (0: any other).");
+        self.head(name, "counter", "HTTP requests completed, by route and response status (0 stands for any other status).");
         for (row, route) in ROUTE_NAMES.iter().enumerate() {
             for (column, status) in STATUSES.iter().enumerate() {
                 let sum = fronts.iter().map(|f| f.requests[row][column].get()).sum();
@@ -282,8 +290,8 @@ impl Page {
 
     fn stages(&mut self, fronts: &[&FrontMetrics]) {
         let name = "millrace_append_seconds";
-        let help = "Time of durable appends in seconds, by stage: queue (front to shard), commit_wait (until its write is given to \
-            the disk), device (until it is durable), reply (back to the front), total.";
+        let help = "Append latency in seconds, by stage: queue (from the worker to the shard), commit_wait (until the \
+         write is submitted to the disk), device (until it is durable), reply (back to the worker), total.";
         self.head(name, "histogram", help);
         for (index, stage) in STAGES.iter().enumerate() {
             self.histogram(
@@ -296,8 +304,8 @@ impl Page {
 
     fn request_times(&mut self, fronts: &[&FrontMetrics]) {
         let name = "millrace_request_seconds";
-        let help = "Time from the head of a request to the beginning of its answer in seconds, by route: of a read with all that it \
-            waited for records, of a session until it was open.";
+        let help = "Time from the request headers to the start of the response in seconds, by route. A read includes its \
+         wait for records. A session counts until it is open.";
         self.head(name, "histogram", help);
         for (row, route) in ROUTE_NAMES.iter().enumerate() {
             let of_row = |front: &FrontMetrics| front.requests[row].iter().map(Counter::get).sum::<u64>();
@@ -311,7 +319,7 @@ impl Page {
         }
     }
 
-    /// Adds up one histogram of all fronts, or shards.
+    /// Writes the sum of the per-worker or per-shard parts of one histogram.
     fn histogram(&mut self, name: &str, label: &str, parts: impl Iterator<Item = Latencies>) {
         let parts: Vec<_> = parts.collect();
         let mut below = 0u64;
@@ -328,35 +336,36 @@ impl Page {
     fn fronts(&mut self, fronts: &[&FrontMetrics]) {
         type Get = fn(&FrontMetrics) -> u64;
         let rows: [(&str, &str, &str, Get); 10] = [
-            ("connections", "gauge", "Connections that are open.", |f| f.connections.get()),
-            ("connections_total", "counter", "Connections accepted since the start.", |f| f.connections_total.get()),
+            ("connections", "gauge", "Open client connections.", |f| f.connections.get()),
+            ("connections_total", "counter", "Client connections accepted since start-up.", |f| f.connections_total.get()),
             (
                 "connections_refused_total",
                 "counter",
-                "Connections turned away because there were connections-max.",
+                "Client connections rejected because the worker had reached connections-max.",
                 |f| f.connections_refused_total.get(),
             ),
-            ("accept_failures_total", "counter", "Connections that could not be accepted at once.", |f| {
+            ("accept_failures_total", "counter", "Failed attempts to accept a connection, such as for lack of file descriptors.", |f| {
                 f.accept_failures_total.get()
             }),
             (
                 "connections_stalled_total",
                 "counter",
-                "Connections cut because their client sent or took nothing for too long.",
+                "Client connections closed because the client neither sent nor read data for too long.",
                 |f| f.connections_stalled_total.get(),
             ),
-            ("connections_flooding_total", "counter", "Connections cut for floods of control frames.", |f| {
+            ("connections_flooding_total", "counter", "Client connections closed for sending a flood of HTTP/2 control frames.", |f| {
                 f.connections_flooding_total.get()
             }),
-            ("sessions", "gauge", "Append, read and SSE sessions that are open.", |f| f.sessions.get()),
-            ("requests_open", "gauge", "Requests whose answer is not finished.", |f| f.requests_open.get()),
-            ("panics_total", "counter", "Panics caught in a front; each cost its connection. Should be 0.", |f| {
+            ("sessions", "gauge", "Open append, read and SSE sessions.", |f| f.sessions.get()),
+            ("requests_open", "gauge", "Requests whose response is not complete.", |f| f.requests_open.get()),
+            ("panics_total", "counter", "Panics caught in a worker, each of which closed one connection. Should be 0.", |f| {
                 f.panics_total.get()
             }),
             (
                 "connections_cut_for_memory_total",
                 "counter",
-                "Connections cut because memory was full of theirs.",
+                "Idle client connections evicted because they held the most memory while the memory budget was \
+                 full.",
                 |f| f.connections_cut_for_memory_total.get(),
             ),
         ];
@@ -366,7 +375,7 @@ impl Page {
             self.line(&name, "", fronts.iter().map(|f| get(f)).sum());
         }
         let name = "millrace_front_buffered_bytes";
-        self.head(name, "gauge", "Bytes that clients make the fronts keep, by purpose.");
+        self.head(name, "gauge", "Memory that the workers use to buffer client data, in bytes, by purpose.");
         for purpose in Purpose::ALL {
             let sum = fronts.iter().map(|f| f.held_bytes(purpose).get()).sum();
             self.line(name, &format!("{{purpose=\"{}\"}}", purpose.as_str()), sum);
@@ -376,10 +385,10 @@ impl Page {
     fn limits(&mut self, fronts: &[&FrontMetrics]) {
         type Get = fn(&FrontMetrics) -> &ByLimit;
         let rows: [(&str, &str, Get); 2] = [
-            ("millrace_limited_total", "Appends and sessions refused by a limit of the settings.", |f| {
+            ("millrace_limited_total", "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.", |f| {
                 &f.limited_total
             }),
-            ("millrace_limit_waits_total", "Batches of append sessions that such a limit made wait.", |f| {
+            ("millrace_limit_waits_total", "Append session batches delayed by a token, basin or stream limit, by scope and kind.", |f| {
                 &f.limit_waits_total
             }),
         ];
@@ -397,7 +406,7 @@ impl Page {
         }
     }
 
-    /// The shard of a storage class has its name for a number.
+    /// Writes the per-shard metrics. A storage-class shard is labelled with its name instead of a number.
     fn shards(&mut self, shards: &[ShardStats], classes: &[(&str, ShardStats)]) {
         for (name, kind, help, get) in SHARD_ROWS {
             let name = format!("millrace_shard_{name}");
@@ -417,12 +426,12 @@ impl Page {
             || StepKind::ALL.into_iter().flat_map(|kind| shards.iter().enumerate().map(move |shard| (kind, shard)));
         let labels = |kind: StepKind, shard: usize| format!("{{shard=\"{shard}\",kind=\"{}\"}}", kind.name());
         let name = "millrace_shard_longest_step_work";
-        self.head(name, "gauge", "Units of work, of about 100 ns, of the longest step since the start, by kind.");
+        self.head(name, "gauge", "Work of the shard's longest step since start-up, in units of about 100 ns, by kind of step.");
         for (kind, (shard, stats)) in kinds() {
             self.line(name, &labels(kind, shard), stats.longest_steps.work[kind as usize]);
         }
         let name = "millrace_shard_longest_step_cpu_seconds";
-        self.head(name, "gauge", "Processor time of the longest step that was measured since the start, by kind.");
+        self.head(name, "gauge", "CPU time of the shard's longest measured step since start-up, in seconds, by kind of step.");
         for (kind, (shard, stats)) in kinds() {
             let us = stats.longest_steps.cpu_ns[kind as usize] / 1000;
             let _ = writeln!(self.0, "{name}{} {}", labels(kind, shard), seconds(us));
@@ -432,158 +441,163 @@ impl Page {
 
 type ShardRow = (&'static str, &'static str, &'static str, fn(&ShardStats) -> u64);
 
-/// What a shard shows: name, type, help.
+/// The per-shard metrics: name, type, help and value.
 const SHARD_ROWS: [ShardRow; 57] = [
-    ("streams", "gauge", "Streams that exist.", |s| s.streams_count),
-    ("readers", "gauge", "Readers that wait at the tail of a stream for records.", |s| s.readers_count),
-    ("appends_total", "counter", "Batches acknowledged.", |s| s.appends_total),
-    ("records_total", "counter", "Records acknowledged.", |s| s.records_total),
-    ("append_metered_bytes_total", "counter", "Metered bytes of the records acknowledged.", |s| {
+    ("streams", "gauge", "Streams on the shard.", |s| s.streams_count),
+    ("readers", "gauge", "Readers waiting for new records at the tail of a stream.", |s| s.readers_count),
+    ("appends_total", "counter", "Append batches acknowledged.", |s| s.appends_total),
+    ("records_total", "counter", "Appended records acknowledged.", |s| s.records_total),
+    ("append_metered_bytes_total", "counter", "Metered size of the acknowledged records, in bytes.", |s| {
         s.append_metered_bytes_total
     }),
-    ("read_metered_bytes_total", "counter", "Metered bytes handed to readers.", |s| s.read_metered_bytes_total),
-    ("extents_total", "counter", "Writes to the log that became durable; each carries what waited for it.", |s| {
+    ("read_metered_bytes_total", "counter", "Metered size of the records returned to readers, in bytes.", |s| s.read_metered_bytes_total),
+    ("extents_total", "counter", "Extents (group commits) durably written to the log.", |s| {
         s.extents_total
     }),
-    ("extent_bytes_total", "counter", "Bytes of these writes.", |s| s.extent_bytes_total),
-    ("log_reads_total", "counter", "Reads that went to the disk because the cache had not what was wanted.", |s| {
+    ("extent_bytes_total", "counter", "Size of the extents durably written to the log, in bytes.", |s| s.extent_bytes_total),
+    ("log_reads_total", "counter", "Log reads that missed the tail cache and went to the disk.", |s| {
         s.log_reads_total
     }),
     (
         "read_looks_total",
         "counter",
-        "Frames of the log that reads looked at, of any stream, and searches for them: the work that reads are.",
+        "Log frames of any stream that reads have scanned, plus the searches for them. A measure of read work.",
         |s| s.read_looks_total,
     ),
-    ("cache_bytes", "gauge", "Memory of recent writes, for readers, in bytes.", |s| s.cache_bytes),
-    ("index_bytes", "gauge", "Memory of the index that finds records in the log, in bytes.", |s| s.index_bytes),
+    ("cache_bytes", "gauge", "Memory used by the cache of recently written records, in bytes.", |s| s.cache_bytes),
+    ("index_bytes", "gauge", "Memory used by the in-memory index of the log, in bytes.", |s| s.index_bytes),
     (
         "index_bytes_max",
         "gauge",
-        "Memory that the index may have, in bytes; then appends are refused, if tables cannot be written as well.",
+        "Memory limit of the in-memory index, in bytes. At the limit, appends are rejected if index tables \
+         cannot be written.",
         |s| s.index_bytes_max,
     ),
-    ("index_full", "gauge", "1 while appends are refused for that, else 0.", |s| s.index_full),
-    ("tables", "gauge", "Tables of index entries that have left memory.", |s| s.tables_count),
-    ("tables_damaged", "gauge", "Those that are damaged: the segments that they speak for do not come free.", |s| {
+    ("index_full", "gauge", "1 while appends are rejected because the in-memory index is full, else 0.", |s| s.index_full),
+    ("tables", "gauge", "Index tables on disk, which hold the index entries flushed from memory.", |s| s.tables_count),
+    ("tables_damaged", "gauge", "Corrupt index tables. The log segments that they cover cannot be reclaimed.", |s| {
         s.tables_damaged_count
     }),
-    ("tables_bytes", "gauge", "Memory that tables take, in bytes, without their blocks.", |s| s.tables_bytes),
-    ("table_cache_bytes", "gauge", "Memory of tables' blocks, in bytes.", |s| s.table_cache_bytes),
-    ("table_reads_total", "counter", "Reads of tables that went to the disk.", |s| s.table_reads_total),
-    ("table_merges_total", "counter", "Tables made of others.", |s| s.table_merges_total),
-    ("moved_bytes_total", "counter", "Bytes written again so that their segments come free.", |s| s.moved_bytes_total),
-    ("unmovable_rows_total", "counter", "Index entries whose records could not be.", |s| s.unmovable_rows_total),
-    ("pending_bytes", "gauge", "Bytes admitted and not yet durable.", |s| s.pending_bytes),
-    ("deferred_requests", "gauge", "Requests that wait for room in the write that is being filled.", |s| {
+    ("tables_bytes", "gauge", "Memory used by index tables, excluding cached blocks, in bytes.", |s| s.tables_bytes),
+    ("table_cache_bytes", "gauge", "Memory used by cached blocks of index tables, in bytes.", |s| s.table_cache_bytes),
+    ("table_reads_total", "counter", "Index table reads that went to the disk.", |s| s.table_reads_total),
+    ("table_merges_total", "counter", "Index tables created by merging other tables (compactions).", |s| s.table_merges_total),
+    ("moved_bytes_total", "counter", "Live data that the log cleaner relocated to reclaim segments, in bytes.", |s| s.moved_bytes_total),
+    ("unmovable_rows_total", "counter", "Index entries whose records the log cleaner failed to relocate.", |s| s.unmovable_rows_total),
+    ("pending_bytes", "gauge", "Appended data that is admitted but not yet durable, in bytes.", |s| s.pending_bytes),
+    ("deferred_requests", "gauge", "Requests waiting for space in the extent that is being filled.", |s| {
         s.deferred_count
     }),
-    ("segments", "gauge", "Segment files that exist.", |s| s.segments_count),
-    ("segments_free", "gauge", "Segment files that hold nothing anybody needs.", |s| s.segments_free_count),
-    ("segments_max", "gauge", "Segment files that may exist.", |s| s.segments_max),
-    ("log_bytes_used", "gauge", "Bytes of the log that are needed, or that the file system has no room for.", |s| {
+    ("segments", "gauge", "Log segment files on disk.", |s| s.segments_count),
+    ("segments_free", "gauge", "Log segment files that hold no live data and can be reused.", |s| s.segments_free_count),
+    ("segments_max", "gauge", "Maximum number of log segment files.", |s| s.segments_max),
+    ("log_bytes_used", "gauge", "Log space that is in use or that the file system cannot provide, in bytes.", |s| {
         s.log_bytes_used
     }),
-    ("log_bytes_max", "gauge", "Bytes that the log may have. Appends are refused a few MiB before.", |s| {
+    ("log_bytes_max", "gauge", "Maximum size of the log, in bytes. Appends are rejected a few MiB below it.", |s| {
         s.log_bytes_max
     }),
-    ("log_full", "gauge", "1 while appends are refused because the log or its index is full, else 0.", |s| s.log_full),
+    ("log_full", "gauge", "1 while appends are rejected because the log or its index is full, else 0.", |s| s.log_full),
     ("bucket_unavailable", "gauge", "1 while this cluster node cannot write to the tier's bucket, else 0.", |s| {
         u64::from(s.health.contains(engine::event::Condition::BucketUnavailable))
     }),
     (
         "rejected_full_total",
         "counter",
-        "Requests refused because the log or its index was full, or too many readers waited.",
+        "Requests rejected because the log or its index was full, or because readers-max was reached.",
         |s| s.rejected_full_total,
     ),
     (
         "trims_hastened_total",
         "counter",
-        "Trims that took records from attached readers before their 10 s were over, for want of room.",
+        "Trims whose 10 s grace period for active readers ended early because the log was short of space.",
         |s| s.trims_hastened_total,
     ),
-    ("tier_chunks_total", "counter", "Objects of records stored in the tier.", |s| s.tier_chunks_total),
-    ("tier_bytes_total", "counter", "Bytes of the objects stored in the tier.", |s| s.tier_bytes_total),
-    ("tier_merged_total", "counter", "Objects there that were made part of larger ones.", |s| s.tier_merged_total),
-    ("tier_through_total", "counter", "Objects of records stored so that they could be acknowledged.", |s| {
+    ("tier_chunks_total", "counter", "Chunks (objects of records) uploaded to the tier.", |s| s.tier_chunks_total),
+    ("tier_bytes_total", "counter", "Size of the objects uploaded to the tier, in bytes.", |s| s.tier_bytes_total),
+    ("tier_merged_total", "counter", "Small chunks in the tier that compaction merged into larger ones.", |s| s.tier_merged_total),
+    ("tier_through_total", "counter", "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).", |s| {
         s.tier_through_total
     }),
-    ("tier_deleted_total", "counter", "Objects deleted there, since nobody needs them.", |s| s.tier_deleted_total),
-    ("tier_reads_total", "counter", "Reads of records that only the tier has.", |s| s.tier_reads_total),
-    ("tier_waiting_bytes", "gauge", "Bytes of the log that are to be stored in the tier, and are not yet.", |s| {
+    ("tier_deleted_total", "counter", "Objects deleted from the tier by garbage collection.", |s| s.tier_deleted_total),
+    ("tier_reads_total", "counter", "Reads of records that exist only in the tier.", |s| s.tier_reads_total),
+    ("tier_waiting_bytes", "gauge", "Log data that has not been uploaded to the tier yet, in bytes.", |s| {
         s.tier_waiting_bytes
     }),
     (
         "tier_only_bytes",
         "gauge",
-        "Bytes of segments whose records only the tier has. At 0 it may be switched off.",
+        "Size of the evicted segments whose records exist only in the tier, in bytes. The tier can be disabled \
+         while this is 0.",
         |s| s.tier_only_bytes,
     ),
-    ("tier_lag_seconds", "gauge", "Age of the oldest records that the tier may lack: what a restore loses.", |s| {
+    ("tier_lag_seconds", "gauge", "Age of the oldest record that may not be in the tier yet, in seconds. A restore would lose the newer \
+     records (the current RPO).", |s| {
         s.tier_lag_seconds
     }),
-    ("tier_lost_rows_total", "counter", "Parts of streams that the tier lacks: all replicas had them damaged.", |s| {
+    ("tier_lost_rows_total", "counter", "Record ranges missing from the tier because they were corrupt on all replicas.", |s| {
         s.tier_lost_rows_total
     }),
-    ("tier_slowed_total", "counter", "Appends that were acknowledged later, since the tier does not keep up.", |s| {
+    ("tier_slowed_total", "counter", "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).", |s| {
         s.tier_slowed_total
     }),
-    ("checkpoints_total", "counter", "Checkpoints written; about one for each 256 MiB of log.", |s| {
+    ("checkpoints_total", "counter", "Checkpoints written, about one for every 256 MiB of log.", |s| {
         s.checkpoints_total
     }),
-    ("groups_leading", "gauge", "Groups of streams that this node leads: all, where there is no other.", |s| {
+    ("groups_leading", "gauge", "Raft groups of the shard that this node leads. A standalone node leads all groups.", |s| {
         s.groups.leading_count
     }),
     (
         "replicas_unheard",
         "gauge",
-        "Replicas of those groups on nodes that have said nothing lately: each is a disk less that has what is acknowledged.",
+        "Unreachable replicas of groups that this node leads. Each means one copy fewer of newly acknowledged \
+         records.",
         |s| s.groups.unheard_count,
     ),
     (
         "replica_lag_entries",
         "gauge",
-        "Entries that the replica furthest behind, of those that are heard, is not known to have on disk.",
+        "Largest lag of a reachable replica in the groups that this node leads, in entries not yet confirmed as \
+         durable.",
         |s| s.groups.lag_entries_max,
     ),
-    ("leaders_changed_total", "counter", "Times that a group got another leader, or lost its own.", |s| {
+    ("leaders_changed_total", "counter", "Times that a group's leader changed or was lost.", |s| {
         s.leaders_changed_total
     }),
     (
         "groups_copied_total",
         "counter",
-        "Groups that were copied from another node, since this one lacked too much.",
+        "Snapshots installed from another node because this replica was behind the retained log.",
         |s| s.groups_copied_total,
     ),
     (
         "damaged_reads_total",
         "counter",
-        "Reads that met records which the disk does not give back as they were written.",
+        "Reads that found corrupt records on the local disk.",
         |s| s.damaged_reads_total,
     ),
-    ("borrowed_reads_total", "counter", "Those of them that got their records from another node.", |s| {
+    ("borrowed_reads_total", "counter", "Reads of corrupt records that were served by another replica.", |s| {
         s.borrowed_reads_total
     }),
     (
         "mended_rows_total",
         "counter",
-        "Pieces of streams that were damaged and were written again, as another node has them.",
+        "Corrupt record ranges rewritten with data from another replica (read repair).",
         |s| s.mended_rows_total,
     ),
-    ("peers_refused_total", "counter", "Messages of other nodes that make no sense, and were not followed.", |s| {
+    ("peers_refused_total", "counter", "Peer messages that were invalid and were ignored.", |s| {
         s.peers_refused_total
     }),
-    ("steps_total", "counter", "Steps of the shard: during one it hears of nothing else.", |s| s.steps_total),
-    ("steps_over_1ms_total", "counter", "Steps that took more than a millisecond of processor time.", |s| {
+    ("steps_total", "counter", "Steps of the shard's event loop. The shard handles no other event during a step.", |s| s.steps_total),
+    ("steps_over_1ms_total", "counter", "Shard steps that took more than 1 ms of CPU time.", |s| {
         s.longest_steps.over_1ms_total
     }),
-    ("steps_over_5ms_total", "counter", "Steps that took more than five milliseconds of processor time.", |s| {
+    ("steps_over_5ms_total", "counter", "Shard steps that took more than 5 ms of CPU time.", |s| {
         s.longest_steps.over_5ms_total
     }),
 ];
 
-/// Microseconds as seconds, without rounding.
+/// Formats microseconds as seconds, without rounding.
 fn seconds(us: u64) -> String {
     format!("{}.{:06}", us / 1_000_000, us % 1_000_000)
 }

@@ -1,5 +1,5 @@
-//! `millrace serve`, from the settings to the exit status: starts shards and fronts, says what is in force, waits for a
-//! signal, drains.
+//! `millrace serve`: validates the settings, starts the shards and workers, prints the banner, and shuts down
+//! gracefully on a signal.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -41,26 +41,27 @@ use crate::tls::Tls;
 use crate::trouble::Trouble;
 use crate::{log, sizing, version};
 
-/// Exit status when settings make no sense or are unsafe.
+/// Exit status for invalid or unsafe settings.
 pub(crate) const EXIT_SETTINGS: u8 = 2;
-/// Exit status when what was durable is damaged or cannot be read.
+/// Exit status if stored data is corrupt or unreadable.
 pub(crate) const EXIT_DAMAGED: u8 = 65;
-/// Exit status when the address cannot be listened on.
+/// Exit status if the listen address cannot be bound.
 pub(crate) const EXIT_ADDRESS: u8 = 69;
-/// Exit status when the data directory, or something else of the system, cannot be used.
+/// Exit status if the data directory or another system resource cannot be used.
 pub(crate) const EXIT_SYSTEM: u8 = 73;
-/// Exit status when another process has the data directory.
+/// Exit status if another process has locked the data directory.
 pub(crate) const EXIT_IN_USE: u8 = 75;
 
-/// Sessions get this long to leave by themselves.
+/// Time that sessions get to close by themselves during shutdown.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(5);
-/// Whoever has a connection gets this long to ask once more and hear of the drain, so that nobody who is busy loses it first.
+/// Time that connected clients get to send another request and learn of the shutdown, so that a busy client does not
+/// lose its connection first.
 const TELL_TIME: Duration = Duration::from_secs(1);
-/// Then they are ended, and get this long to see it.
+/// Time that the remaining sessions get to finish after the server has ended them.
 const END_TIME_MAX: Duration = Duration::from_secs(3);
-/// What was accepted gets this long to become durable.
+/// Time that accepted writes get to become durable.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
-/// How often a front in drain is looked at.
+/// Interval at which the workers are polled during shutdown.
 const LOOK: Duration = Duration::from_millis(10);
 
 /// Serves until SIGTERM or SIGINT.
@@ -73,14 +74,14 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     }
     process::started();
     let settings = &loaded.settings;
-    // Before anything is touched: whoever has a mistake in a setting or a file hears of it at once.
+    // Validate first, so that a mistake in a setting or a file is reported before anything is modified.
     let Checked { filter, init, tls, certified, root_out } = match Checked::of(settings) {
         Ok(checked) => checked,
         Err(why) => return refuse(EXIT_SETTINGS, &loaded.with_source(why)),
     };
     if loaded.check_config {
         loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
-        log::print("the settings are good\n".to_owned());
+        log::print("the settings are valid\n".to_owned());
         return ExitCode::SUCCESS;
     }
     process::take_name();
@@ -94,7 +95,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     }
     let signals = match Signals::listen() {
         Ok(signals) => signals,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot wait for signals: {error}")),
+        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot install signal handlers: {error}")),
     };
     say_start(loaded);
     #[cfg(feature = "faults")]
@@ -129,7 +130,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
         return refuse(EXIT_SYSTEM, &why);
     }
     startup.set_stage("waiting to join a cluster");
-    // Nobody is served before there is a cluster to serve.
+    // A new cluster node serves no requests until it has joined its cluster.
     let part = match Part::take(settings, &mut config, trouble.place().as_deref()) {
         Ok(part) => part,
         Err(why) => return refuse(EXIT_SYSTEM, &why),
@@ -165,7 +166,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     let settings = &carried.settings;
     let keeper = match Keeper::start(&settings.data) {
         Ok(keeper) => keeper,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start the meters' thread: {error}")),
+        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start the usage metering thread: {error}")),
     };
     let root = settings.root_token.get().map(root::of_settings);
     if part.cluster.is_some() {
@@ -187,7 +188,7 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     let asked = signals.serve(move || reload.run());
     let (phases, fronts) = match start_fronts(settings, &node, &doors, listeners.into_iter().zip(ready)) {
         Ok(started) => started,
-        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start a front: {error}")),
+        Err(error) => return refuse(EXIT_SYSTEM, &format!("cannot start a worker: {error}")),
     };
     let refused = match made_unless(&asked, &prepared) {
         None => None,
@@ -209,20 +210,20 @@ pub(crate) fn serve(loaded: &Loaded) -> ExitCode {
     match end(phases, fronts, keeper, node) {
         Some(node) if clean => {
             if let Err(error) = node.leave() {
-                tracing::warn!("cannot note the clean stop: {error}");
+                tracing::warn!(%error, "failed to record the clean shutdown");
             }
         }
         Some(node) => node.stop(),
         None => {}
     }
     if clean {
-        tracing::info!("stopped: all that was accepted is durable");
+        tracing::info!("stopped; all accepted writes are durable");
     } else {
-        tracing::error!("stopped, though not all that was accepted had become durable");
+        tracing::error!("stopped before all accepted writes were durable");
     }
     log::end();
     if process::begins_again() {
-        return refuse(EXIT_SYSTEM, &format!("cannot begin again: {}", process::begin_again()));
+        return refuse(EXIT_SYSTEM, &format!("failed to restart: {}. Start the server manually", process::begin_again()));
     }
     if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -250,11 +251,11 @@ fn with_peer_address(settings: &Settings, startup: &StartupListener) -> Result<S
     Ok(settings)
 }
 
-/// What the settings name, read and found to be good.
+/// The validated contents of the files and filters that the settings refer to.
 struct Checked {
     filter: EnvFilter,
     init: Option<InitFile>,
-    /// None without TLS, and with a certificate that the server signs itself.
+    /// `None` without TLS, and with a self-signed certificate.
     tls: Option<Tls>,
     certified: Option<Arc<Certificates<Certified>>>,
     root_out: RootOut,
@@ -271,10 +272,10 @@ impl Checked {
     }
 }
 
-/// The settings as far as the machine carries them.
+/// The settings, with `connections_max` lowered to fit the file descriptor limit.
 struct Carried {
     settings: Settings,
-    /// For the banner.
+    /// The banner line about the connection capacity.
     text: String,
 }
 
@@ -285,34 +286,36 @@ fn carry(settings: &Settings, descriptors: Descriptors, node: &Node) -> Carried 
     let asked = settings.connections_max;
     let text = descriptors.text(asked, parts);
     if descriptors.is_short_of(asked, parts) {
-        tracing::warn!("{text}");
+        tracing::warn!(detail = %text, "file descriptor limit is too low for connections-max");
     }
     let connections_max = descriptors.connections_max(asked, parts);
     Carried { settings: Settings { connections_max, ..settings.clone() }, text }
 }
 
-/// Ends fronts and meters, in this order, and gives the node back: fronts use both, and shards that they host end with them.
+/// Stops the workers and then the usage aggregator, and returns the node.
+///
+/// The workers stop first because they use both the aggregator and the node. The shards that they host stop with them.
 fn end(phases: Phases, fronts: Fronts, keeper: Keeper, node: Arc<Node>) -> Option<Node> {
     drop(phases);
     for front in fronts {
         match front.join() {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!("a front ended badly: {error}"),
-            Err(_) => tracing::error!("a front panicked"),
+            Ok(Err(error)) => tracing::error!(%error, "worker failed"),
+            Err(_) => tracing::error!("worker panicked"),
         }
     }
     keeper.stop();
-    // None when `/metrics` is being made at this moment; it ends with the process.
+    // `None` if a metrics scrape holds the node right now. The node then ends with the process.
     Arc::into_inner(node)
 }
 
-/// Says why the process does not run.
+/// Reports a fatal error, and returns `status` as the exit code.
 pub(crate) fn refuse(status: u8, why: &str) -> ExitCode {
     log::refuse(status, why);
     ExitCode::from(status)
 }
 
-/// Starts the node. In a cluster a damaged part of its log is passed over: the others have what was in it.
+/// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
 fn start(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let started = Node::start(config.clone());
     let (Err(StartError::Recovery { error, .. }), Some(cluster)) = (&started, cluster) else { return started };
@@ -323,13 +326,15 @@ fn start(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, Star
         Ok(true) => Node::start(config),
         Ok(false) => started,
         Err(source) => {
-            let (what, path) = ("note that the log is damaged in".to_owned(), config.dir);
+            let (what, path) = ("write the corruption marker in".to_owned(), config.dir);
             Err(StartError::Io { what, path, source })
         }
     }
 }
 
-/// A file in a directory that is no data directory yet, as behind a mistyped path. Keys and certificates may be waiting there.
+/// Returns an unrelated file in a directory that is not a data directory yet, which suggests a mistyped path.
+///
+/// Keys and certificates are ignored, because an operator may put them there in advance.
 fn somebody_elses(data: &Path) -> Option<String> {
     let names = std::fs::read_dir(data).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let names: Vec<String> = names.filter(|name| !name.starts_with('.') && name != "lost+found").collect();
@@ -338,30 +343,34 @@ fn somebody_elses(data: &Path) -> Option<String> {
     names.into_iter().filter(|name| !is_ours && !is_secret(name)).min()
 }
 
-/// Who begins, in the log.
+/// Logs the version and any warnings about the settings.
 fn say_start(loaded: &Loaded) {
     let (version, commit, pid) = (version::VERSION, version::COMMIT, std::process::id());
     let settings = loaded.file.as_ref().map_or("none".into(), |file| file.path().to_string_lossy());
     let data = loaded.settings.data.display();
-    tracing::info!(version, commit, pid, %settings, %data, "millrace starts");
+    tracing::info!(version, commit, pid, %settings, %data, "millrace starting");
     for warning in &loaded.warnings {
-        tracing::warn!("{warning}");
+        tracing::warn!(%warning, "check the settings");
     }
     let folder = loaded.settings.data.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.exists());
     if let Some(folder) = folder {
         let folder = folder.display();
         tracing::warn!(
-            "a new data directory is made in {data}, and {folder} was not there: is a disk missing that should be mounted?"
+            %data,
+            parent = %folder,
+            "creating a data directory whose parent does not exist; check that the intended disk is mounted"
         );
     }
     if let Some(name) = somebody_elses(&loaded.settings.data) {
         tracing::warn!(
-            "a new data directory is made in {data}, where `{name}` is already: is it the one that was meant?"
+            %data,
+            file = %name,
+            "creating a data directory in a directory that holds other files; check the path"
         );
     }
 }
 
-/// What was there, in the log.
+/// Logs the result of recovery.
 fn say_recovered(node: &Node, took: Duration, has_others: bool) {
     let recovered = &node.report().recovered;
     let streams: u64 = recovered.iter().map(|shard| shard.streams_count).sum();
@@ -371,22 +380,19 @@ fn say_recovered(node: &Node, took: Duration, has_others: bool) {
     tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
     for (shard, lost) in recovered.iter().enumerate().filter_map(|(shard, of)| Some((shard, of.lost.as_ref()?))) {
         if has_others {
-            tracing::warn!(
-                shard,
-                "a part of the log is damaged. This node gets what it has lost from the others: {lost}"
-            );
+            tracing::warn!(shard, detail = %lost, "log is partly corrupt; recovering the lost part from other nodes");
         } else {
-            tracing::warn!(shard, "DATA LOST, as --accept-data-loss allows: {lost}");
+            tracing::warn!(shard, detail = %lost, "DATA LOST: corrupt log truncated because of --accept-data-loss");
         }
     }
 }
 
-/// Puts in force what MILLRACE_FAULTS asks for, and says that this is no binary to keep data with.
+/// Installs the fault plan in `MILLRACE_FAULTS`, and warns that this binary is for tests only.
 #[cfg(feature = "faults")]
 fn plan_faults() -> Result<(), String> {
     let plan = std::env::var("MILLRACE_FAULTS").unwrap_or_default();
     engine::driver::faults::install(&plan)?;
-    tracing::warn!("this binary makes faults for tests; the plan is `{plan}`");
+    tracing::warn!(%plan, "fault injection is enabled; this binary is for tests only");
     Ok(())
 }
 
@@ -432,11 +438,12 @@ fn start_text(error: &StartError) -> String {
     match error {
         StartError::InUse { .. } => {
             format!(
-                "{error}. Only one server may use a directory: stop the other one, or give this one its own with --data"
+                "{error}. Only one server may use a data directory: stop the other server, or choose another \
+                 directory with --data"
             )
         }
         StartError::Recovery { .. } => {
-            format!("{error}\nmillrace: the server does not start on damaged data, and has changed nothing on the disk")
+            format!("{error}\nmillrace: the server does not start on corrupt data. Nothing on the disk was changed")
         }
         StartError::Settings(_)
         | StartError::Driver(_)
@@ -450,14 +457,13 @@ fn start_text(error: &StartError) -> String {
 
 type Fronts = Vec<JoinHandle<std::io::Result<()>>>;
 
-/// What fronts share beside the node.
+/// The components that all workers share, apart from the node.
 struct Doors<'a> {
     gate: &'a Gate,
     keeper: &'a Keeper,
     tls: Option<&'a Tls>,
     certificates: &'a Watched,
     cluster: Option<&'a Cluster>,
-    /// Of the tier.
     trouble: Arc<Trouble>,
 }
 
@@ -526,80 +532,82 @@ fn start_fronts(
     Ok((Phases { sender, metrics }, fronts))
 }
 
-/// What is in force, for whoever reads stdout.
+/// Prints the effective configuration and the client environment variables to stdout.
 fn print_banner(carried: &Carried, node: &Node, address: std::net::SocketAddr, doors: &Doors<'_>, made: &Made) {
     let settings = &carried.settings;
     let mut out = String::new();
-    macro_rules! say {
-        ($($what:tt)*) => { writeln!(out, $($what)*).unwrap_or_default() };
+    macro_rules! outln {
+        ($($args:tt)*) => { writeln!(out, $($args)*).unwrap_or_default() };
     }
-    say!("millrace {}", version::FULL);
-    say!("{}", node.report());
-    say!(
-        "fronts: {}, memory for what clients make them keep at most {} each",
+    outln!("millrace {}", version::FULL);
+    outln!("{}", node.report());
+    outln!(
+        "workers: {}, each with up to {} of memory for client buffers",
         settings.fronts,
         settings.front_bytes_max
     );
     let tier_bytes = tier::bytes_max(settings, node.report().placement.shards_count);
     if tier_bytes > 0 {
-        say!("tier: {}, memory for it at most {} MiB", settings.tier, tier_bytes >> 20);
+        outln!("tier: {}, with up to {} MiB of memory", settings.tier, tier_bytes >> 20);
     }
-    say!(
-        "in all at most {} MiB, and up to 48 KiB for each connection",
+    outln!(
+        "total memory: up to {} MiB, plus up to 48 KiB per connection",
         sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
-    say!("{}", carried.text);
+    outln!("{}", carried.text);
     let scheme = if doors.tls.is_some() { "https" } else { "http" };
-    say!("listening on {scheme}://{address}");
+    outln!("listening on {scheme}://{address}");
     if let Some(cluster) = doors.cluster {
-        say!("{}", cluster.text());
+        outln!("{}", cluster.text());
     }
     if let (Some(tls), true) = (doors.tls, settings.tls_self) {
-        say!("clients must trust {}", tls.cert_path().display());
+        outln!("clients must trust {}", tls.cert_path().display());
     }
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
     for (scope, limits) in admission::SCOPES.into_iter().zip(limits).filter(|(_, limits)| !limits.is_off()) {
-        say!("limits of each {}: {limits}", scope.as_str());
+        outln!("limits per {}: {limits}", scope.as_str());
     }
-    say!("access tokens: {}", if doors.gate.is_required() { "required" } else { "not required" });
+    outln!("access tokens: {}", if doors.gate.is_required() { "required" } else { "not required" });
     match &made.root {
         LogRoot::Revoked => {
-            say!("the root token that was made at an earlier start was revoked: the settings have another")
+            outln!("the previously generated root token was revoked, because the settings specify another one")
         }
         LogRoot::NotRevoked(why) => {
-            say!("the root token that was made at an earlier start is not accepted, and could not be revoked: {why}")
+            outln!("the previously generated root token is no longer accepted, but could not be revoked: {why}")
         }
         LogRoot::AsItWas | LogRoot::Made(_) => {}
     }
     let host =
         if address.ip().is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() };
-    say!("export S2_ACCOUNT_ENDPOINT={scheme}://{host}");
-    say!("export S2_BASIN_ENDPOINT={scheme}://{host}");
+    outln!("export S2_ACCOUNT_ENDPOINT={scheme}://{host}");
+    outln!("export S2_BASIN_ENDPOINT={scheme}://{host}");
     if let Some(applied) = &made.applied {
-        say!("{applied}");
+        outln!("{applied}");
     }
     match &made.root {
         LogRoot::Made(kept) => out += &kept.text(),
         LogRoot::AsItWas | LogRoot::Revoked | LogRoot::NotRevoked(_) if doors.gate.is_required() => {
-            say!("export S2_ACCESS_TOKEN=  # the root token, or one issued with it")
+            outln!("export S2_ACCESS_TOKEN=  # the root token, or one issued with it")
         }
-        LogRoot::AsItWas | LogRoot::Revoked | LogRoot::NotRevoked(_) => say!("export S2_ACCESS_TOKEN=any"),
+        LogRoot::AsItWas | LogRoot::Revoked | LogRoot::NotRevoked(_) => outln!("export S2_ACCESS_TOKEN=any"),
     }
     log::print(out);
 }
 
-/// Lets sessions leave, ends those that stay, then waits until all that was accepted is durable.
+/// Gives sessions time to close, ends the remaining ones, and waits for all accepted writes to become durable.
+///
+/// Returns false if that times out.
 fn drain(node: &Node, phases: &Phases) -> bool {
     let is_any = |gauge: fn(&FrontMetrics) -> u64| phases.metrics.iter().any(|m| gauge(m) > 0);
     let steps = [(Phase::Draining, TELL_TIME, LEAVE_TIME_MAX), (Phase::Ending, Duration::ZERO, END_TIME_MAX)];
     for (phase, tell_time, time_max) in steps {
         phases.sender.send_replace(phase);
         let begun = Instant::now();
-        // A front takes a moment to hear of it; what it had open by then counts.
+        // Give the workers a moment to see the new phase before counting their open requests.
         std::thread::sleep(LOOK);
         let open: u64 = phases.metrics.iter().map(|metrics| metrics.requests_open.get()).sum();
         if open > 0 {
-            tracing::info!(open, "requests and sessions have {} s to end", time_max.as_secs());
+            tracing::info!(open, timeout_secs = time_max.as_secs(), "waiting for open requests and sessions to end");
         }
         while (is_any(|m| m.requests_open.get()) && begun.elapsed() < time_max)
             || (is_any(|m| m.connections.get()) && begun.elapsed() < tell_time)
@@ -609,7 +617,7 @@ fn drain(node: &Node, phases: &Phases) -> bool {
     }
     let clean = node.drain(DRAIN_TIME_MAX);
     if !clean {
-        tracing::warn!("not everything that was accepted became durable within {} s", DRAIN_TIME_MAX.as_secs());
+        tracing::warn!(timeout_secs = DRAIN_TIME_MAX.as_secs(), "timed out waiting for accepted writes to become durable");
     }
     phases.sender.send_replace(Phase::Closing);
     clean

@@ -1,8 +1,10 @@
-//! The OpenAPI 3.1 document at `/openapi.json`. It is made from the code that serves: paths and methods from [`Route`], the
-//! operations of access tokens from [`operation`], bodies, queries and error codes from `api::components`. What is written by
-//! hand, in `control.rs` and `records.rs`, is what each operation means and which errors it has.
+//! The OpenAPI 3.1 document at `/openapi.json`.
 //!
-//! It has no secrets and is the same for everybody, so it needs no token.
+//! The document is generated from the serving code: paths and methods from [`Route`], token operations from the
+//! authorization table, and bodies, queries and error codes from the schemas of the `api` crate. Only the description
+//! and the errors of each operation are written by hand.
+//!
+//! It contains no secrets and is the same for every client, so it needs no token.
 
 mod control;
 mod parts;
@@ -21,7 +23,7 @@ use crate::access::operation;
 use crate::route::Route;
 use parts::Operation;
 
-/// The document as text. Each of its forms is made once, when it is first asked for, and shared by all answers.
+/// Returns the serialized document. Each encoding is built on first use and shared by all responses.
 pub(crate) fn document(compression: Compression) -> Bytes {
     static FORMS: [OnceLock<Bytes>; 3] = [const { OnceLock::new() }; 3];
     let form = match compression {
@@ -31,7 +33,7 @@ pub(crate) fn document(compression: Compression) -> Bytes {
     };
     let compressed = || {
         let plain = document(Compression::None);
-        Compressor::new(compression).compress(&[&plain]).expect("it gets smaller, and is far from every limit").into()
+        Compressor::new(compression).compress(&[&plain]).expect("the document is compressible and far below the size limits").into()
     };
     form.get_or_init(compressed).clone()
 }
@@ -52,25 +54,25 @@ fn build() -> Value {
         "info": {
             "title": "Millrace",
             "version": env!("CARGO_PKG_VERSION"),
-            "summary": "A durable stream store that speaks the S2 API.",
+            "summary": "A durable stream store that implements the S2 API.",
             "description": ABOUT,
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
         },
-        "servers": [{ "url": "/", "description": "The server that this document came from." }],
+        "servers": [{ "url": "/", "description": "The server that provided this document." }],
         "tags": parts::tags(),
         "paths": paths,
         "components": {
             "schemas": schemas,
             "securitySchemes": { "accessToken": {
                 "type": "http", "scheme": "bearer",
-                "description": "An access token. The names beside it in an operation are the operations that it must permit. \
-                    Without a token everything is permitted, unless the settings of the server require one.",
+                "description": "An access token. Each operation lists the token operations that it requires. Requests without \
+                 a token have full access, unless the server is configured to require one.",
             } },
         },
     })
 }
 
-/// The paths of a route as the document writes them. Parsed, each is that route again.
+/// Returns the path templates of a route. Each template parses back to that route.
 const fn templates(route: &Route<'_>) -> &'static [&'static str] {
     match route {
         Route::About => &["/"],
@@ -105,7 +107,7 @@ fn path_item(route: &Route<'_>, path: &str) -> Value {
         item.insert("parameters".to_owned(), parameters.into());
     }
     for name in route.allow().split(", ") {
-        let method: Method = name.parse().expect("`allow` has methods");
+        let method: Method = name.parse().expect("`allow` lists valid methods");
         let mut operation = describe(route, &method);
         if path == "/ping" {
             operation.id = "ping";
@@ -115,7 +117,7 @@ fn path_item(route: &Route<'_>, path: &str) -> Value {
     item.into()
 }
 
-/// What each route means by its methods.
+/// Returns the description of a route and method.
 fn describe(route: &Route<'_>, method: &Method) -> Operation {
     match route {
         Route::About => server::about(),
@@ -142,7 +144,7 @@ fn describe(route: &Route<'_>, method: &Method) -> Operation {
     }
 }
 
-/// Nothing, or a token with one of these sets of operations.
+/// Returns the security requirements: no token, or a token with one of the listed sets of operations.
 fn security(route: &Route<'_>, method: &Method) -> Value {
     if matches!(route, Route::About | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
         return json!([]);
@@ -159,16 +161,18 @@ fn security(route: &Route<'_>, method: &Method) -> Value {
     ways.into()
 }
 
-const ABOUT: &str = "Streams are ordered, append-only sequences of records; basins group them. An append is answered once it is \
-    durable.\n\nUnits: timestamps of records are milliseconds since the Unix epoch, ages and waits seconds, sizes metered bytes \
-    (the bytes of body and headers, 8 for a record and 2 for a header). Numbers are unsigned 64-bit integers unless they say \
-    otherwise; JavaScript keeps them exact below 2^53.\n\nRequests that issue a token or configure a basin or stream reject \
-    unknown JSON fields unless they are null. Lease requests reject all unknown fields. Other unknown fields and parameters \
-    are ignored. Bodies may be sent with `content-encoding: gzip` or `zstd`. HEAD is answered wherever GET is, with the same \
-    headers and no body. Every error is JSON, whatever was asked for. Paths and methods that are not here answer 404 `not_found` \
-    and 405 `method_not_allowed`. On every path a request without a host, or with two, is answered 400 `bad_header`; and while the \
-    server asks for no access tokens, one of a web page from elsewhere 403 `permission_denied`. After a status of 5xx, 408 or no answer \
-    at all what was asked for may have happened, unless the code's description says that nothing did.";
+const ABOUT: &str = "A stream is an ordered, append-only sequence of records. A basin is a namespace for streams. An \
+    append is acknowledged once it is durable.\n\nUnits: record timestamps are in milliseconds since the Unix epoch, \
+    ages and waits are in seconds, and sizes are in metered bytes (the bytes of body and headers, plus 8 per record \
+    and 2 per header). Numbers are unsigned 64-bit integers unless stated otherwise; JavaScript represents them \
+    exactly below 2^53.\n\nRequests that issue a token or configure a basin or stream reject unknown JSON fields \
+    unless they are null. Lease requests reject all unknown fields. Other unknown fields and parameters are ignored. \
+    Bodies may be sent with `content-encoding: gzip` or `zstd`. HEAD is supported wherever GET is, with the same \
+    headers and no body.\n\nErrors are always JSON, regardless of the `accept` header. Unknown paths return 404 \
+    `not_found`, and unknown methods return 405 `method_not_allowed`. On every path, a request with no host or with \
+    two returns 400 `bad_header`. If the server does not require access tokens, a request from a web page of a \
+    foreign origin returns 403 `permission_denied`. After a 5xx or 408 status, or no response at all, the operation \
+    may have been applied, unless the description of the error code states otherwise.";
 
 #[cfg(test)]
 mod tests {
@@ -205,7 +209,7 @@ mod tests {
                 let text = |key: &str| operation[key].as_str().unwrap_or_default().len();
                 assert!(text("summary") > 3 && text("description") > 20, "{method} {path}");
                 assert!(ids.insert(operation["operationId"].as_str().expect("an id")), "{method} {path}");
-                let answers = operation["responses"].as_object().expect("answers");
+                let answers = operation["responses"].as_object().expect("responses");
                 assert!(answers.keys().any(|status| status.starts_with('2')), "{method} {path}");
             }
         }

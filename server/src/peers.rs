@@ -1,7 +1,8 @@
-//! Links to the other nodes of a cluster, and what is asked of them (docs/cluster.md).
+//! Outgoing connections to the other nodes of a cluster, and the state that they share.
 //!
-//! Each front has two links to every other node, one for what replicas say and one for requests, so that neither waits for the
-//! other. Whoever opens a link sends; the other end, `cluster::door`, only answers.
+//! Each worker has two connections to every peer: one for Raft messages and one for forwarded requests, so that neither
+//! kind of traffic blocks the other. The node that opens a connection sends on it, and the other end (`PeerDoor`) only
+//! responds. See docs/concepts/replication.md.
 
 pub(crate) mod asks;
 pub(crate) mod certified;
@@ -42,10 +43,10 @@ use self::outbox::Outbox;
 use self::traffic::Traffic;
 use crate::process;
 
-/// What a front knows of its cluster.
+/// A worker's view of its cluster.
 #[derive(Clone)]
 pub(crate) struct Peers {
-    /// This node.
+    /// This node's ID.
     pub(crate) me: ReplicaId,
     pub(crate) identity: Arc<Identity>,
     pub(crate) membership: Arc<Membership>,
@@ -57,63 +58,66 @@ pub(crate) struct Peers {
     pub(crate) connectivity: Arc<Connectivity>,
     /// See [`identity::JoinSecret::proof`].
     pub(crate) proof: Option<String>,
-    /// Empty when nobody has said.
+    /// This node's availability zone, or empty if none is configured.
     pub(crate) zone: Arc<str>,
     pub(crate) compression: PeerCompression,
-    /// What this front has sent.
+    /// This worker's counters of sent traffic.
     pub(crate) traffic: Arc<Traffic>,
 }
 
 impl Peers {
-    /// For a connection to another node, whoever opens it.
+    /// Creates the outbox for a connection to or from a peer.
     #[must_use]
     pub(crate) fn outbox(&self, to: ReplicaId) -> Outbox {
         Outbox::new(self.compression, self.traffic.of(to))
     }
 
-    /// Opens an encrypted connection to another node. Both ends are known by their keys.
+    /// Opens a TLS connection to a member. Both ends are authenticated by their keys.
     ///
     /// # Errors
-    /// When it is not there, or another one is.
+    ///
+    /// If the member is unreachable, or a different node responds at its address.
     pub(crate) async fn reach(&self, node: &Member) -> io::Result<Channel> {
         channel::open_to(&node.address, node.key, Some(&self.identity)).await
     }
 
-    /// Another node tells its lives. Returns one that it has forgotten, if there is any.
+    /// Checks the incarnations in a peer's handshake. Returns an incarnation that the peer has forgotten, if any.
     pub(crate) async fn meet(&self, node: NodeId, lives: &[Life]) -> Option<Life> {
         match self.lives.meet(node, lives) {
             Met::Again => {}
-            // A disk that stands still keeps nobody from being heard.
+            // The timeout prevents a stalled disk from blocking the peer's connection.
             Met::Anew => drop(tokio::time::timeout(RECORD_TIME_MAX, self.grow_older()).await),
             Met::Forgetful(life) => return Some(life),
         }
         None
     }
 
-    /// See [`Lives::grow_older`]. What cannot be recorded now is the next time.
+    /// See [`Lives::grow_older`]. After a failure, the next call records the state.
     async fn grow_older(&self) {
         let lives = Arc::clone(&self.lives);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || lives.grow_older()).await {
-            tracing::debug!("cannot record that this node lives on: {error}");
+            tracing::debug!(%error, "failed to advance this node's incarnation");
         }
     }
 
-    /// Another node says that this one has forgotten a life. If that is so, it begins again without a say.
+    /// Handles a peer's report that this node has forgotten an incarnation. If the report is correct, the data
+    /// directory is stale, and the node restarts as non-voting.
     async fn own_up(&self, node: NodeId, forgotten: Life) -> io::Result<()> {
         if self.lives.has_had(forgotten) {
             return Ok(());
         }
         if self.change.first().is_there() {
             return Err(io::Error::other(
-                "this data directory is an old copy, from before the others had their votes. Put the right one back, or let a new node take \
-                 its place (`millrace cluster replace`)",
+                "this data directory is a stale copy from before the other nodes became voters. Put the current \
+                 directory back, or replace the node with `millrace cluster replace`",
             ));
         }
         let lives = Arc::clone(&self.lives);
         if tokio::task::spawn_blocking(move || lives.own_up(forgotten)).await?? {
             tracing::error!(
-                "this data directory is an old copy: node {node} has known a later one. This node begins again, gets what it has forgotten \
-                 from the others, and has no say until then. Bring up all other nodes, and look at `millrace cluster status`"
+                reported_by = %node,
+                "stale data directory: a peer has seen a later state of this node; restarting as non-voting until \
+                 caught up. Start all other nodes, and check `millrace cluster status`"
             );
             process::end_to_begin_again()?;
         }
@@ -121,5 +125,5 @@ impl Peers {
     }
 }
 
-/// So long a link waits until it is recorded who has opened it.
+/// Maximum time that a handshake waits for a peer's new incarnation to be written to disk.
 const RECORD_TIME_MAX: Duration = Duration::from_millis(100);

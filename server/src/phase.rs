@@ -1,49 +1,49 @@
-//! The end of a front, phase by phase, and waiting for it.
+//! The phases of a worker's graceful shutdown.
 
 use std::cell::Cell;
 
 use tokio::sync::Notify;
 
-/// How far a front is on its way out.
+/// A shutdown phase. Phases only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// Everything is served.
+    /// Normal operation.
     Serving,
-    /// New requests are refused; sessions go on and advise their clients to reconnect.
+    /// New requests are rejected. Sessions continue and advise their clients to reconnect.
     Draining,
-    /// Sessions that are still open are ended, and requests whose body has not come yet.
+    /// Remaining sessions are ended, and so are requests whose body has not arrived.
     Ending,
-    /// All that was accepted is answered: the port is closed, then every connection.
+    /// All accepted requests have their responses. The listener closes, and then every connection.
     Closing,
 }
 
-/// How far one front is, for all who serve on it.
+/// The current shutdown phase of one worker, which its tasks can wait on.
 pub(crate) struct Ending {
     phase: Cell<Phase>,
-    /// Told at each phase.
+    /// Notified on each phase change.
     entered: Notify,
 }
 
 impl Ending {
-    /// Nowhere near.
+    /// Creates the state in the `Serving` phase.
     pub(crate) fn new() -> Self {
         Self { phase: Cell::new(Phase::Serving), entered: Notify::new() }
     }
 
-    /// How far it is.
+    /// Returns the current phase.
     #[must_use]
     pub(crate) fn phase(&self) -> Phase {
         self.phase.get()
     }
 
-    /// Moves on to a later phase and tells who waits for it.
+    /// Advances to a later phase and wakes the waiting tasks.
     pub(crate) fn enter(&self, phase: Phase) {
-        assert!(phase > self.phase.get(), "a front only ever gets closer to its end");
+        assert!(phase > self.phase.get(), "shutdown phases only advance");
         self.phase.set(phase);
         self.entered.notify_waiters();
     }
 
-    /// What the future comes to, or none when the front reaches `phase` first.
+    /// Returns the output of `future`, or `None` if the worker reaches `phase` first.
     pub(crate) async fn before<T>(&self, phase: Phase, future: impl Future<Output = T>) -> Option<T> {
         let reached = async {
             while self.phase.get() < phase {

@@ -1,10 +1,11 @@
-//! What commands that print do when their reader has seen enough (`| head`): they end without a word.
+//! Quiet exit of command-line tools when the reader of their output closes the pipe (`| head`).
 
 use std::any::Any;
 use std::panic;
 
-/// From now on, printing to a closed pipe ends the process. Every `println!` of every crate comes by here, because a failed
-/// one panics.
+/// Makes a print to a closed pipe exit the process silently.
+///
+/// A failed `println!` panics, so a panic hook covers the prints of every crate.
 pub(crate) fn end_quietly_when_closed() {
     let otherwise = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -15,11 +16,11 @@ pub(crate) fn end_quietly_when_closed() {
     }));
 }
 
-/// The text of the standard library's panic; a test holds it to that.
+/// Recognizes the standard library's panic message for a closed pipe. A test checks that the message has not changed.
 fn is_closed_pipe(payload: &(dyn Any + Send)) -> bool {
     let text = payload.downcast_ref::<String>().map(String::as_str);
     text.is_some_and(|text| text.starts_with("failed printing to std") && text.contains("Broken pipe"))
 }
 
-/// What a shell shows for a process that SIGPIPE has ended. Not 0: nobody has seen the end of it.
+/// The status that a shell reports for SIGPIPE. It is not 0, because the output is incomplete.
 const EXIT_PIPE: i32 = 141;

@@ -1,5 +1,4 @@
-//! What the process takes of its machine, under the names that every Prometheus client uses (`process_…`); and how it ends when a
-//! front is lost.
+//! Process-level facilities: the standard Prometheus `process_*` metrics, self-restart, and process settings.
 
 use std::fmt::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -11,31 +10,33 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::process::{Resource, Signal, getpid, getrlimit, kill_process};
 
-/// Exit status when a front has lost a vital part. 70 and 71 are the engine's.
+/// Exit status if a worker loses an essential task. The engine uses 70 and 71.
 pub(crate) const EXIT_FRONT: i32 = 72;
 
-/// Notes the time as that of the start. Told by whoever starts the server.
+/// Records the current time as the process's start time. Called when the server starts.
 pub(crate) fn started() {
     STARTED.get_or_init(SystemTime::now);
 }
 
-/// Memory comes in small pages from now on. The kernel clears a huge one when it is first touched: up to 3 ms in which a shard
-/// serves nobody (docs/adr/0006).
+/// Disables transparent huge pages.
+///
+/// The kernel zeroes a huge page on first touch, which stalls a shard for up to 3 ms (ADR 0006).
 pub(crate) fn use_small_pages() {
-    // A kernel without huge pages refuses, and there is nothing to turn off.
+    // This fails on a kernel without huge pages, where there is nothing to disable.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Lets lists of processes show the program's name, also of one that has begun again.
+/// Sets the process name to `millrace`. After a self-restart, process listings would otherwise show `exe`.
 pub(crate) fn take_name() {
-    // Without it nothing is missing but that.
+    // A failure is only cosmetic.
     let _ = std::fs::write("/proc/self/comm", "millrace");
 }
 
-/// Ends this process as SIGTERM does, and starts it again. Asked once more, it is on its way.
+/// Starts a graceful shutdown, as SIGTERM does, after which the process restarts. Repeated calls have no effect.
 ///
 /// # Errors
-/// When the system refuses.
+///
+/// If the signal cannot be sent.
 pub(crate) fn end_to_begin_again() -> std::io::Result<()> {
     if AGAIN.swap(true, Ordering::AcqRel) {
         return Ok(());
@@ -44,36 +45,36 @@ pub(crate) fn end_to_begin_again() -> std::io::Result<()> {
     Ok(kill_process(getpid(), Signal::TERM)?)
 }
 
-/// Whether somebody has asked for that.
+/// Returns whether a restart has been requested.
 #[must_use]
 pub(crate) fn begins_again() -> bool {
     AGAIN.load(Ordering::Acquire)
 }
 
-/// A signal has come that ends the process. Whether it is the one of [`end_to_begin_again`].
+/// Returns whether the stop signal just received was sent by [`end_to_begin_again`], and clears that state.
 pub(crate) fn take_own_signal() -> bool {
     IS_OURS.swap(false, Ordering::AcqRel)
 }
 
-/// Somebody wants the process to end for good. Returns whether it was about to begin again.
+/// Cancels a requested restart, so that the process exits. Returns whether a restart was pending.
 pub(crate) fn end_for_good() -> bool {
     AGAIN.swap(false, Ordering::AcqRel)
 }
 
 static AGAIN: AtomicBool = AtomicBool::new(false);
-/// A signal of ours is on its way.
+/// True while a signal that this process sent to itself is pending.
 static IS_OURS: AtomicBool = AtomicBool::new(false);
 
-/// Starts the program anew in this process, with the same arguments. Returns only when that fails.
+/// Re-executes the program in this process, with the same arguments. Returns only on failure.
 pub(crate) fn begin_again() -> std::io::Error {
     let mut arguments = std::env::args_os();
-    // By this name it is the same program, though another lies in its place by now.
+    // This path refers to the running binary, even if the file has since been replaced.
     let mut again = Command::new("/proc/self/exe");
     arguments.next().map(|name| again.arg0(name));
     again.args(arguments).exec()
 }
 
-/// Appends the metrics to a page. What the kernel does not tell is left out.
+/// Appends the process metrics to a Prometheus page. Omits any that the kernel does not provide.
 pub(crate) fn render(page: &mut String) {
     let mut line = |name: &str, kind: &str, help: &str, value: Option<String>| {
         if let Some(value) = value {
@@ -86,7 +87,7 @@ pub(crate) fn render(page: &mut String) {
     line(
         "cpu_seconds_total",
         "counter",
-        "Time on processors, in user and system mode, in seconds.",
+        "Total user and system CPU time, in seconds.",
         of(|stat| {
             let ticks_per_second = rustix::param::clock_ticks_per_second().max(1);
             format!("{}.{:02}", stat.ticks / ticks_per_second, stat.ticks % ticks_per_second * 100 / ticks_per_second)
@@ -95,29 +96,29 @@ pub(crate) fn render(page: &mut String) {
     line(
         "resident_memory_bytes",
         "gauge",
-        "Memory that the process has in RAM, in bytes.",
+        "Resident memory size, in bytes.",
         of(|stat| (stat.resident_pages * rustix::param::page_size() as u64).to_string()),
     );
     line(
         "virtual_memory_bytes",
         "gauge",
-        "Address space that the process has mapped, in bytes.",
+        "Virtual memory size, in bytes.",
         of(|stat| stat.virtual_bytes.to_string()),
     );
-    line("open_fds", "gauge", "File descriptors that are open.", open_descriptors().map(|count| count.to_string()));
+    line("open_fds", "gauge", "Number of open file descriptors.", open_descriptors().map(|count| count.to_string()));
     let max = getrlimit(Resource::Nofile).current.map_or_else(|| "+Inf".to_owned(), |max| max.to_string());
-    line("max_fds", "gauge", "File descriptors that may be open.", Some(max));
+    line("max_fds", "gauge", "Maximum number of open file descriptors.", Some(max));
     let started = STARTED.get().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let started = started.map(|at| format!("{}.{:03}", at.as_secs(), at.subsec_millis()));
-    line("start_time_seconds", "gauge", "When the process started, in seconds since the Unix epoch.", started);
+    line("start_time_seconds", "gauge", "Start time of the process, in seconds since the Unix epoch.", started);
 }
 
 static STARTED: OnceLock<SystemTime> = OnceLock::new();
 
-/// Of `/proc/self/stat`.
+/// Selected fields of `/proc/self/stat`.
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
-    /// In user and system mode.
+    /// User and system CPU time, in clock ticks.
     ticks: u64,
     virtual_bytes: u64,
     resident_pages: u64,
@@ -125,16 +126,16 @@ struct Stat {
 
 impl Stat {
     fn parse(text: &str) -> Option<Self> {
-        // The name of the process may have spaces and parentheses in it; what follows it does not.
+        // The process name may contain spaces and parentheses, but the fields after it do not.
         let (_, rest) = text.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        // The first of these is field 3 of proc(5).
+        // `fields[0]` is field 3 in proc(5).
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self { ticks: field(14)? + field(15)?, virtual_bytes: field(23)?, resident_pages: field(24)? })
     }
 }
 
-/// Since Linux 6.2 the size of the directory says how many there are. Before, they are counted.
+/// Returns the number of open descriptors: the directory's size since Linux 6.2, or else a count of its entries.
 fn open_descriptors() -> Option<u64> {
     let dir = Path::new("/proc/self/fd");
     match std::fs::metadata(dir).ok()?.len() {

@@ -1,30 +1,30 @@
-//! What a front keeps bytes in memory for: the ledger charges them so, and the metrics show them so.
+//! The categories of a worker's memory, as charged to the memory budget and reported in the metrics.
 
-/// What bytes are kept for.
+/// A category of buffered bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// Request heads, and what has come and nobody has asked for yet.
+    /// Request heads, and received data that no handler has read yet.
     Received,
-    /// Unary request bodies, as they came and decompressed.
+    /// Unary request bodies, both as received and decompressed.
     Bodies,
-    /// Unfinished inputs of append sessions.
+    /// Partial inputs of append sessions.
     Inputs,
-    /// Inputs of append sessions on their way to the log.
+    /// Inputs of append sessions that are in flight to the log.
     Appends,
-    /// Acks of append sessions that are not taken.
+    /// Acks of append sessions that the client has not read.
     Acks,
-    /// Answers that are not taken, but for those below.
+    /// Unread responses that belong to no other category.
     Answers,
-    /// Answers of single reads, from before they are made until they are taken.
+    /// Unary read responses, from the reservation until the client has read them.
     Reads,
-    /// What read sessions fetch, have ready and have given away.
+    /// Data of read sessions that is being fetched, buffered or sent.
     Sessions,
     /// Open requests of any kind, at `REQUEST_BYTES` each.
     Requests,
 }
 
 impl Purpose {
-    /// All of them.
+    /// All categories.
     pub(crate) const ALL: [Self; 9] = [
         Self::Received,
         Self::Bodies,
@@ -37,7 +37,7 @@ impl Purpose {
         Self::Requests,
     ];
 
-    /// Its label in the metrics.
+    /// Returns the label value in the metrics.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {

@@ -1,31 +1,31 @@
-//! What SIGHUP puts in force without a restart: new certificates, and the log's filter when it is not a flag or a variable.
+//! Reload on SIGHUP: the certificates, and the log filter unless a flag or an environment variable sets it.
 
 use crate::certificates::Watched;
 use crate::log;
 use crate::settings::SettingsFile;
 
-/// What can be read again.
+/// The files that SIGHUP reloads.
 pub(crate) struct Reload {
-    /// The certificates.
+    /// The TLS certificates for clients and peers.
     pub(crate) certificates: Watched,
-    /// The settings.
+    /// The settings file, if there is one.
     pub(crate) file: Option<SettingsFile>,
 }
 
 impl Reload {
-    /// Reads it, and says in the log what came of it. Where something is wrong, what was in force stays.
+    /// Reloads the files, and logs the result. If a file is invalid, its previous contents stay active.
     pub(crate) fn run(&self) {
         if self.certificates.is_empty() && self.file.is_none() {
-            tracing::info!("SIGHUP: there are no certificates and no settings file to read again, so nothing changes");
+            tracing::info!("SIGHUP: no certificates or settings file to reload");
         }
         if !self.certificates.is_empty() {
-            tracing::info!("SIGHUP: reading the certificates again");
+            tracing::info!("SIGHUP: reloading certificates");
             self.certificates.reload();
         }
         if let Some(file) = &self.file {
             match reload_settings(file) {
-                Ok(done) => tracing::info!("SIGHUP: {}: {done}", file.path().display()),
-                Err(why) => tracing::error!("SIGHUP: the settings before stay in force: {why}"),
+                Ok(done) => tracing::info!(file = %file.path().display(), result = %done, "SIGHUP: settings reloaded"),
+                Err(why) => tracing::error!(error = %why, "SIGHUP: settings reload failed; keeping the previous settings"),
             }
         }
     }
@@ -36,12 +36,12 @@ fn reload_settings(file: &SettingsFile) -> Result<String, String> {
     let mut done = match again.log {
         Some(text) => {
             log::refilter(log::filter(&text)?)?;
-            format!("the log's filter is `{text}`")
+            format!("the log filter is `{text}`")
         }
-        None => "the log's filter stays: it comes from a flag or a variable".to_owned(),
+        None => "the log filter is unchanged, because a flag or an environment variable sets it".to_owned(),
     };
     if !again.changed.is_empty() {
-        done += &format!("; only a restart puts in force what else has changed: {}", again.changed.join(", "));
+        done += &format!("; these changed settings require a restart: {}", again.changed.join(", "));
     }
     Ok(done)
 }

@@ -1,5 +1,5 @@
-//! Basins, streams, access tokens and leases as a caller may see and change them, whatever the request came in: REST and
-//! gRPC only say how it looks on the wire.
+//! The protocol-independent service layer for basins, streams, access tokens and leases. The REST and gRPC handlers
+//! only translate between it and the wire.
 
 pub(crate) mod basins;
 mod claims;
@@ -26,33 +26,34 @@ use crate::phase::Ending;
 use crate::router::Router;
 use crate::store::{By, Store, unexpected};
 
-/// What stands behind a front, whatever its requests come in.
+/// The services of one worker, shared by all protocols.
 pub(crate) struct Back {
-    /// The shards.
+    /// Client for the shards.
     pub(crate) store: Store,
-    /// Basins and placement.
+    /// Basin lookup and stream placement.
     pub(crate) router: Router,
-    /// Access tokens.
+    /// Authenticates requests.
     pub(crate) gate: Gate,
-    /// What the front meters.
+    /// The worker's usage counters.
     pub(crate) meters: FrontMeters,
-    /// Its way to ask for what was metered, on all nodes.
+    /// Client for usage queries over all nodes.
     pub(crate) asker: NodesAsker,
-    /// The one location that there is.
+    /// The server's only location.
     pub(crate) location: Arc<str>,
-    /// Storage classes that there are, the one of streams without a class first.
+    /// The available storage classes, with the default first.
     pub(crate) storage_classes: Arc<[&'static str]>,
-    /// Requests that wait for a lease.
+    /// Counts the requests that wait for a lease.
     pub(crate) lease_waits: leases::Waits,
-    /// How far the front is on its way out.
+    /// The worker's shutdown phase.
     pub(crate) ending: Ending,
 }
 
 impl Back {
-    /// Waits until this node knows all that anybody was told of some groups. At once where there is no other node.
+    /// Waits until this node has applied everything that has been acknowledged in `groups`, so that a local read is
+    /// linearizable. Returns immediately on a single node.
     ///
     /// # Errors
-    /// When nobody leads them, or this node lags behind.
+    /// Fails if a group has no leader or this node lags too far behind.
     pub(crate) async fn catch_up(&self, groups: impl Iterator<Item = GroupId>) -> Result<(), Failure> {
         if !self.store.has_peers() {
             return Ok(());
@@ -61,12 +62,14 @@ impl Back {
         join_all(parts).await.into_iter().collect()
     }
 
-    /// The same for basins and access tokens, unless it is about a basin that is known here as it is: one that is being deleted may have been
-    /// made again. Whoever changes one is answered when all nodes know, but those that have not heard from the others for too long
-    /// ([`Back::tell_all_nodes`]).
+    /// Catches up with the metadata group, unless the local metadata is fresh and contains `name` as a live basin.
+    ///
+    /// A basin that is being deleted needs a refresh, because it may have been recreated. Fresh metadata can be
+    /// trusted, because a change is acknowledged only once every node has applied it or has stale metadata
+    /// ([`Services::propagate_metadata`]).
     ///
     /// # Errors
-    /// As [`Back::catch_up`].
+    /// See [`Services::catch_up`].
     pub(crate) async fn know_basin(&self, name: Option<&BasinName>) -> Result<(), Failure> {
         match name {
             Some(name)
@@ -79,7 +82,8 @@ impl Back {
         }
     }
 
-    /// What a request with these headers may do. A token that is unknown here may be new.
+    /// Authenticates a request. In a cluster, a failed or uncertain result is retried with refreshed metadata, because
+    /// the token may be new.
     ///
     /// # Errors
     /// 401 `authn`.
@@ -94,13 +98,13 @@ impl Back {
         }
     }
 
-    /// Keeps hearing of changed basins and revoked access tokens, unless nobody uses either.
+    /// Refreshes basins and access tokens periodically while they are in use. Never returns.
     pub(crate) async fn hear_news(&self) {
         loop {
             if self.gate.tokens().wants_news()
                 && let Err(why) = self.know_basin(None).await
             {
-                tracing::debug!("this node cannot hear of changed basins and revoked access tokens: {why}");
+                tracing::debug!(error = %why, "cannot refresh basins and access tokens from the metadata group");
             }
             tokio::time::sleep(NEWS_PAUSE).await;
         }
@@ -117,10 +121,11 @@ impl Back {
         Ok(())
     }
 
-    /// Returns when all nodes have what has been done to basins and access tokens, or take no token any more.
+    /// Waits until every node has applied the changes to basins and access tokens, or has metadata so stale that it
+    /// accepts no tokens.
     ///
     /// # Errors
-    /// When nobody leads them by now. What was done may be all the same.
+    /// Fails if the metadata group has no leader. The change may still have been applied.
     pub(crate) async fn tell_all_nodes(&self) -> Result<(), Failure> {
         let told = if self.store.has_peers() { self.bring_to_all_nodes().await } else { Ok(()) };
         told.map_err(|_| Unavailable::Unheard.into())
@@ -140,15 +145,15 @@ impl Back {
         self.catch_up_with(group).await
     }
 
-    /// The last entry that is applied where the group is led.
+    /// Returns the applied index of the group's leader.
     async fn applied_index(&self, group: GroupId) -> Result<u64, Failure> {
         let reply = self.store.by(&Access::OURS).ask(self.router.shard(group), Op::AppliedIndex { group }).await?;
-        let Reply::Applied(index) = reply else { unexpected("the question for an index", &reply) };
+        let Reply::Applied(index) = reply else { unexpected("an applied-index request", &reply) };
         Ok(index)
     }
 }
 
-/// Awaits all, polling those that are still open whenever one of them wakes us: for a few, such as one per shard.
+/// Awaits all futures. Every wake-up polls all unfinished ones, so use it only for a few, such as one per shard.
 pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
     let mut outputs: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     std::future::poll_fn(|cx| {
@@ -163,29 +168,29 @@ pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::O
     outputs.into_iter().flatten().collect()
 }
 
-/// How far a node may lag behind before it says so instead of waiting.
+/// Time to wait for a lagging node before giving up on it.
 const LAG_MAX: Duration = Duration::from_secs(3);
 const _: () = assert!(LAG_MAX.as_millis() > NEWS_TIME_MAX.as_millis());
-/// How often a node asks for what has changed: a leader may be elected meanwhile.
+/// Interval between metadata refreshes. It leaves time for a leader election before the metadata becomes stale.
 const NEWS_PAUSE: Duration = Duration::from_millis(800);
 
-/// Who asks, and where.
+/// The client of a request, bound to the services of the worker that received it.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
-    /// What stands behind the front it came to.
+    /// The worker's services.
     pub(crate) back: &'a Back,
-    /// What it may do.
+    /// The client's permissions.
     pub(crate) access: &'a Access,
 }
 
 impl<'a> Caller<'a> {
-    /// The shards, in the caller's name.
+    /// Returns a shard client with this client's permissions.
     pub(crate) const fn store(&self) -> By<'a> {
         self.back.store.by(self.access)
     }
 }
 
-/// The header or metadata `s2-request-token`.
+/// Returns the `s2-request-token` header or metadata value.
 ///
 /// # Errors
 /// 400 `bad_header`.
@@ -199,7 +204,8 @@ pub(crate) fn request_token(headers: &HeaderMap) -> Result<Option<&[u8]>, ApiErr
     }
 }
 
-/// The same token with the same configuration gives the same key. It is stored, so it must never change.
+/// Returns the idempotency key for a request token and a configuration. The key is stored, so this function must never
+/// change.
 fn request_key(token: &[u8], config: &str) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(token);

@@ -1,4 +1,4 @@
-//! `millrace restore`: makes a data directory out of a tier, when nothing else is left of a node or a cluster.
+//! `millrace restore`: disaster recovery. Rebuilds a data directory from the tier after all disks are lost.
 
 mod report;
 
@@ -25,44 +25,44 @@ use crate::tier::contents::{
 use crate::tier::{Claim, open_express};
 use crate::tier_tool::open;
 
-/// The flags of `restore`.
+/// Arguments of `millrace restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// The tier, as `serve --tier` had it
+    /// URL of the tier to restore from, as given to `millrace serve --tier`
     #[arg(long, value_name = "URL")]
     from: String,
-    /// The data directory to make; it must not be there yet
+    /// Data directory to create. It must not exist yet
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// The buckets of the class Express, as `serve --tier-express` had them
+    /// Comma-separated URLs of the Express buckets, as given to `millrace serve --tier-express`
     #[arg(long, value_name = "URLS", default_value = "")]
     from_express: String,
     /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
     #[arg(long, conflicts_with = "from_express")]
     without_express: bool,
-    /// Shards of it. 0: half the cores
+    /// Number of shards in the new data directory. 0 means half the number of cores
     #[arg(long, default_value_t = 0)]
     shards: u16,
-    /// Size of a log segment [default: the size that the original server used]
+    /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]
     segment_bytes: Option<ByteSize>,
-    /// Though somebody has written to the tier a moment ago. Whoever that is must never start again
+    /// Restore even if a server wrote to the tier very recently. That server must never be started again
     #[arg(long)]
     force: bool,
-    /// Numbers that each stream leaves out behind its records: more than it can have got since the tier heard of it last. Then none is given again that
-    /// a client may know
+    /// Number of sequence numbers that each stream skips after its restored records. To avoid reusing numbers that
+    /// clients have seen, choose more than any stream can have received since its last upload
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
     skip_seq_nums: u32,
-    /// Every stream that has lost records on a line of its own
+    /// List every stream that has lost records
     #[arg(long)]
     streams: bool,
-    /// Do not read all records to see whether they are whole: that takes as long as reading them takes. They are proved when a client reads
+    /// Skip the verification of checksums, which reads all records. Records are still verified when a client reads
     /// them, and by `millrace tier verify`
     #[arg(long)]
     no_verify: bool,
 }
 
-/// Makes the directory, and says how far back it reaches.
+/// Creates the data directory, and reports the recovery point.
 #[must_use]
 pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     let (bucket, runtime) = match open(&args.from) {
@@ -116,14 +116,14 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
         Ok(streams) => streams,
         Err(why) => return refuse_start(&why),
     };
-    // Started with its tier, it takes that over.
+    // This lets the restored node take over the tier when it starts.
     if let Some((_, owner)) = owner
         && let Err(why) = Claim::note(&args.data, &owner)
     {
-        return refuse(EXIT_SYSTEM, &format!("cannot note whose the tier was: {why}"));
+        return refuse(EXIT_SYSTEM, &format!("cannot record the tier's previous owner in the data directory: {why}"));
     }
     println!(
-        "a data directory with {} and {} of the tier is in {}",
+        "restored {} and {} from the tier into {}",
         count(streams.len() as u64, "stream"),
         count(chunks.len() as u64, "chunk"),
         args.data.display()
@@ -132,8 +132,8 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     report::print_streams(&streams, args.streams);
     if args.skip_seq_nums > 0 {
         println!(
-            "each stream goes on {} behind the last that it is known to have had",
-            count(args.skip_seq_nums.into(), "number")
+            "each stream skips {} after its last known record",
+            count(args.skip_seq_nums.into(), "sequence number")
         );
     }
     let shards_count = GroupId::shards_count(classes.clone());
@@ -144,7 +144,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     }
     let zones = if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
     let shards = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
-    println!("start it with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
+    println!("start the server with `millrace serve --data {} --tier {}{zones}{shards}`", args.data.display(), args.from);
     println!(
         "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {}`",
         args.from
@@ -172,18 +172,18 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
     });
     match verified {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The directory can be started all the same")),
+        Err(why) => refuse(EXIT_DAMAGED, &format!("{why}. The data directory can still be started")),
     }
 }
 
-/// It comes last: who has lost a cluster need not wait for it.
+/// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.
 async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, ChunkId)>) -> Result<(), String> {
-    println!("all records are read now, to see whether they are whole; that may be cut short");
+    println!("verifying all records; the restore is complete, and this step is safe to interrupt");
     if prove_journals(bucket).await?.1 > 0 {
-        return Err("a journal of a storage class is damaged: if a server says that it cannot do without that, see `millrace tier rebuild`".to_owned());
+        return Err("a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`".to_owned());
     }
     for zone in express {
-        // What is damaged is told, and one that is away is no reason to stop: other zones have the same.
+        // Corruption is printed, and an unreachable bucket is not fatal, because the other zones have the same data.
         let _ = prove_journals(zone).await;
     }
     let read = |(group, id)| {
@@ -191,8 +191,8 @@ async fn verify(bucket: &Arc<Bucket>, express: &[Bucket], chunks: Vec<(GroupId, 
         async move { prove(&bucket, group, id).await }
     };
     match for_each(chunks, WHOLE, read).await? {
-        (_, 0) => println!("they are"),
-        (_, lost) => return Err(format!("reading some records of {} will fail", count(lost as u64, "chunk"))),
+        (_, 0) => println!("all records verified"),
+        (_, lost) => return Err(format!("verification failed for {}; reads of the affected records will fail", count(lost as u64, "chunk"))),
     }
     Ok(())
 }
@@ -202,7 +202,9 @@ fn refuse_start(why: &StartError) -> ExitCode {
     refuse(if is_asked_for { EXIT_SETTINGS } else { EXIT_SYSTEM }, &why.to_string())
 }
 
-/// Puts what only buckets of the class Express have into the tier, where it is looked for. Two of three have all that was acknowledged.
+/// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.
+///
+/// Any two of the three buckets together have every acknowledged record.
 async fn bring_home(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> Result<(), String> {
     let (mut answered, mut silent) = (0, String::new());
     for bucket in express {
@@ -226,7 +228,7 @@ async fn bring_home(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> 
         Ok(())
     } else {
         Err(format!(
-            "too few buckets of the class Express answer, and some records may be in the others only: {silent}"
+            "too few Express buckets are reachable, and some records may exist only in the others: {silent}"
         ))
     }
 }

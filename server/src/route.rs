@@ -1,5 +1,5 @@
-//! Paths of the API and what may be asked of them (s2-wire.md 1.2). Segments stay percent-encoded until a handler
-//! decodes its own, so that `%2F` stays inside a stream name.
+//! The routes of the HTTP API and their methods. Path segments stay percent-encoded until a handler decodes them, so
+//! that `%2F` can appear in a stream name.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use api::{ApiError, Code};
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-/// A path that is served. The segments are percent-encoded.
+/// A route of the HTTP API. Its segments are still percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Route<'a> {
     /// `/`
@@ -48,11 +48,12 @@ pub(crate) enum Route<'a> {
     Locations,
     /// `/v1/locations/default`
     DefaultLocation,
-    /// `/v1/{basin}/{stream}`: the call of S2's first public page
+    /// `/v1/{basin}/{stream}`: the legacy append from S2's first public documentation
     FirstForm(&'a str, &'a str),
 }
 
-/// The routes as the metrics name them, the one for unknown paths among them. Records are told apart by method and kind.
+/// Route labels in the metrics, indexed by metrics row. The records route has one label per method and kind, and
+/// unknown paths have one too.
 pub(crate) const ROUTE_NAMES: [&str; 24] = [
     "health",
     "metrics",
@@ -80,17 +81,17 @@ pub(crate) const ROUTE_NAMES: [&str; 24] = [
     "caughtupz",
 ];
 
-/// Row of the metrics for an append session.
+/// Metrics row of append sessions.
 pub(crate) const APPEND_SESSION_ROW: usize = 14;
-/// Row of the metrics for a read or SSE session.
+/// Metrics row of read and SSE sessions.
 pub(crate) const READ_SESSION_ROW: usize = 15;
-/// Row of the metrics for what gRPC has beside the API: health, reflection, unknown methods.
+/// Metrics row of gRPC calls outside the API: health, reflection and unknown methods.
 pub(crate) const GRPC_OTHER_ROW: usize = 19;
-/// Row of the metrics for unknown paths.
+/// Metrics row of unknown paths.
 pub(crate) const UNKNOWN_ROW: usize = 16;
 
 impl<'a> Route<'a> {
-    /// The route of a path.
+    /// Returns the route of a path.
     #[must_use]
     pub(crate) fn parse(path: &'a str) -> Option<Self> {
         match path {
@@ -103,7 +104,7 @@ impl<'a> Route<'a> {
             "/openapi.json" => return Some(Self::OpenApi),
             _ => {}
         }
-        // For names as short as these faster than a search for the character.
+        // For segments this short, a closure is faster than a `char` pattern.
         let is_slash = |c| c == '/';
         let mut segments = path.strip_prefix("/v1/")?.split(is_slash);
         let first = segments.next()?;
@@ -127,7 +128,8 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// The methods it answers. HEAD, which is answered wherever GET is, is not among them.
+    /// Returns the supported methods, in the format of the `Allow` header. HEAD is omitted, but is supported wherever
+    /// GET is.
     #[must_use]
     pub(crate) const fn allow(&self) -> &'static str {
         match self {
@@ -144,16 +146,16 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Whether it answers this method, other than HEAD.
+    /// Returns true if the route supports `method`, which must not be HEAD.
     pub(crate) fn allows(&self, method: &str) -> bool {
         let allow = self.allow();
-        // Nearly all requests are a route's first or last.
+        // Fast path: nearly all requests use a route's first or last method.
         let is_first = || allow.strip_prefix(method).is_some_and(|rest| rest.is_empty() || rest.starts_with(", "));
         let is_last = || allow.strip_suffix(method).is_some_and(|rest| rest.ends_with(", "));
         is_first() || is_last() || allow.split(", ").any(|allowed| allowed == method)
     }
 
-    /// Every route once, with the names of its segments in braces. A new one must name the one behind it.
+    /// Returns every route once, with segment names in braces. A new route must be added to the chain in `successor`.
     pub(crate) fn all() -> impl Iterator<Item = Route<'static>> {
         std::iter::successors(Some(Route::About), Route::following)
     }
@@ -185,7 +187,7 @@ impl<'a> Route<'a> {
         })
     }
 
-    /// Its row in the metrics.
+    /// Returns the route's metrics row.
     #[must_use]
     pub(crate) fn metrics_row(&self, method: &Method) -> usize {
         match self {
@@ -214,10 +216,10 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Decodes one segment, once.
+/// Percent-decodes a path segment, exactly once.
 ///
 /// # Errors
-/// 400 `bad_path` unless it is UTF-8.
+/// 400 `bad_path` if the result is not UTF-8.
 pub(crate) fn decode_segment(segment: &str) -> Result<Cow<'_, str>, ApiError> {
     if !segment.contains('%') {
         return Ok(Cow::Borrowed(segment));

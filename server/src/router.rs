@@ -1,4 +1,4 @@
-//! Which basin a request means, and where its stream lives: name -> slot -> group -> shard.
+//! Basin lookup and stream placement: name -> slot -> group -> shard.
 
 use std::sync::Arc;
 
@@ -17,52 +17,52 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    /// A router over the committed basins.
+    /// Creates a router over the committed basins.
     #[must_use]
     pub(crate) const fn new(basins: Arc<BasinDirectory>, routes: Routes) -> Self {
         Self { basins, routes }
     }
 
-    /// The committed basins.
+    /// Returns the committed basins.
     #[must_use]
     pub(crate) fn basins(&self) -> &BasinDirectory {
         &self.basins
     }
 
-    /// All shards.
+    /// Returns all shards.
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.routes.shards().into_iter()
     }
 
-    /// Where basins and access tokens are made, changed and deleted.
+    /// Returns the shard of the metadata group, which holds basins and access tokens.
     #[must_use]
     pub(crate) fn metadata(&self) -> ShardId {
         self.shard(GroupId::METADATA)
     }
 
-    /// The shard that has this node's replica of a group.
+    /// Returns the shard that holds this node's replica of a group.
     pub(crate) fn shard(&self, group: GroupId) -> ShardId {
-        self.shard_of(group).expect("each node has all groups")
+        self.shard_of(group).expect("every node has a replica of every group")
     }
 
-    /// The same for a group that somebody else names.
+    /// Returns the shard of a group, or `None` for an unknown group. Use it for group IDs from other nodes.
     #[must_use]
     pub(crate) fn shard_of(&self, group: GroupId) -> Option<ShardId> {
         self.routes.shard(group)
     }
 
-    /// The groups of storage classes, with their shards.
+    /// Returns the storage-class groups and their shards.
     #[must_use]
     pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
         self.routes.classes()
     }
 
-    /// All groups that have names of streams.
+    /// Returns all data groups, which hold the stream names.
     pub(crate) fn data_groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.routes.data_groups().iter().copied()
     }
 
-    /// The basin that a request to a stream route means: the `s2-basin` header, or the first label of the host.
+    /// Returns the basin of a request to a stream route: the `s2-basin` header, or else the first label of the host.
     ///
     /// # Errors
     /// 400 `bad_header`.
@@ -75,7 +75,7 @@ impl Router {
         BasinName::try_from(name).map_err(|e| bad_basin_header(e.0))
     }
 
-    /// A basin by name.
+    /// Looks up a basin by name.
     ///
     /// # Errors
     /// 404 `basin_not_found`.
@@ -83,7 +83,7 @@ impl Router {
         self.basins.get(name).ok_or_else(|| Rejected::BasinNotFound(name.clone()).into())
     }
 
-    /// Where a stream lives.
+    /// Returns the shard and the target that address a stream.
     #[must_use]
     pub(crate) fn target(&self, basin: &BasinInfo, stream: StreamName) -> (ShardId, Target) {
         let group = self.routes.group(Slot::of(&basin.name, &stream));
@@ -99,7 +99,7 @@ impl Router {
     }
 }
 
-/// How a stream of this basin is created, if nothing more is said than `config`.
+/// Returns the specification of a new stream: `config` resolved against the basin's defaults.
 #[must_use]
 pub(crate) fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpec {
     let config = match &basin.config.default_stream_config {
@@ -109,7 +109,7 @@ pub(crate) fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpe
     StreamSpec { config: Arc::new(config), cipher: basin.config.stream_cipher }
 }
 
-/// Refuses what may not be done in a basin that is being deleted.
+/// Checks that a basin is not being deleted.
 ///
 /// # Errors
 /// 409 `basin_deletion_pending`.
@@ -120,14 +120,15 @@ pub(crate) fn not_deleting(basin: &BasinInfo) -> Result<(), ApiError> {
     }
 }
 
-/// Names of headers are parsed once, not for every request.
+/// A static, so that the header name is not parsed for every request.
 static S2_BASIN: HeaderName = HeaderName::from_static("s2-basin");
 
 fn bad_basin_header(why: &str) -> ApiError {
     ApiError::new(Code::BadHeader, format!("Invalid header `s2-basin`: {why}"))
 }
 
-/// The first DNS label of a host such as `my-basin.streams.example:8080`; nothing for `localhost` and addresses.
+/// Returns the first DNS label of a host such as `my-basin.streams.example:8080`, or `None` for `localhost` and IP
+/// addresses.
 fn basin_of_host<'a>(headers: &'a HeaderMap, authority: Option<&'a str>) -> Option<&'a str> {
     let host = match authority {
         Some(authority) => authority,

@@ -1,5 +1,7 @@
-//! Settings of `millrace serve`. Each has a flag, an environment variable and a key in the file, in this order of
-//! precedence, and a default below them. `--print-config` shows each value and where it came from.
+//! Settings of `millrace serve`.
+//!
+//! Each setting has a flag, an environment variable, a key in the settings file and a default, in that order of
+//! precedence. `--print-config` shows each value and its source.
 
 mod check;
 mod file;
@@ -17,9 +19,9 @@ use serde::Deserialize;
 pub(crate) use self::check::FRONT_BYTES_MIN;
 pub(crate) use self::file::SettingsFile;
 use self::file::read_file;
-pub(crate) use self::shown::Shown;
-use self::shown::{Source, ToStringShown, UNSET};
-use self::written::Written;
+pub(crate) use self::shown::ResolvedSetting;
+use self::shown::{Source, ToToml, UNSET};
+use self::written::ParseSetting;
 use crate::access::root_setting::{RootToken, RootTokenFile};
 use crate::admission::setting::NameLimits;
 use crate::http::origin::Origins;
@@ -28,8 +30,10 @@ use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
 use crate::size::ByteSize;
 
-/// Declares every setting once, under the heading of the help that it stands below: the struct of final values, the flags and
-/// variables, and the keys of the file.
+/// Declares each setting once, under its help heading, and generates the struct of final values, the flags and
+/// environment variables, and the keys of the settings file.
+///
+/// The doc comment of a setting is its help text. It must be a single paragraph that stands alone and gives the unit.
 macro_rules! settings {
     ($([$heading:literal] $($(#[doc = $doc:literal])+ $(#[arg($($arg:tt)*)])* $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal;)+)+) => {
         /// Every setting with its final value.
@@ -38,13 +42,13 @@ macro_rules! settings {
             $($($(#[doc = $doc])+ pub(crate) $name: $type,)+)+
         }
 
-        /// The flags and variables of `serve`, as they are written: whoever is refused shall hear of the source.
+        /// The unparsed flags and variables. They are parsed later, so that an error can name the value's source.
         #[derive(Debug, Args)]
         struct Flags {
             $($($(#[doc = $doc])+ #[arg(long = $flag, env = $env, help_heading = $heading, $($($arg)*)*)] $name: Option<OsString>,)+)+
         }
 
-        /// The keys of the file.
+        /// The contents of the settings file.
         #[derive(Debug, Default, Deserialize)]
         #[serde(deny_unknown_fields, rename_all = "kebab-case")]
         struct File {
@@ -52,243 +56,271 @@ macro_rules! settings {
         }
 
         impl File {
-            /// Each key, and its value where it has one.
+            /// Returns every key, with its value in TOML syntax if the file sets it.
             fn texts(&self) -> Vec<(&'static str, Option<String>)> {
-                vec![$($(($flag, self.$name.as_ref().map(ToStringShown::to_string_shown)),)+)+]
+                vec![$($(($flag, self.$name.as_ref().map(ToToml::to_toml)),)+)+]
             }
         }
 
-        /// What the help and the variables need to know of each setting.
-        fn about() -> Vec<About> {
-            vec![$($(About {
+        /// Returns the metadata of every setting.
+        fn setting_infos() -> Vec<SettingInfo> {
+            vec![$($(SettingInfo {
                 id: stringify!($name),
                 variable: $env,
-                default: <$type as ToStringShown>::to_string_shown(&$default),
-                choices: <$type as Written>::choices(),
+                default: <$type as ToToml>::to_toml(&$default),
+                choices: <$type as ParseSetting>::choices(),
             },)+)+]
         }
 
-        fn resolve(flags: Flags, file: File, matches: &ArgMatches) -> Result<(Settings, Vec<Shown>), String> {
-            let mut shown = Vec::new();
+        fn resolve(flags: Flags, file: File, matches: &ArgMatches) -> Result<(Settings, Vec<ResolvedSetting>), String> {
+            let mut resolved = Vec::new();
             $($(
                 let (value, source) = match (flags.$name, file.$name) {
-                    (Some(written), _) => {
+                    (Some(raw), _) => {
                         let source = match matches.value_source(stringify!($name)) {
                             Some(ValueSource::EnvVariable) => Source::Environment($env),
                             Some(_) | None => Source::Flag(concat!("--", $flag)),
                         };
-                        let read = <$type as Written>::read(&written);
-                        let written = if <$type as Written>::IS_SECRET { "***".into() } else { written.to_string_lossy() };
-                        (read.map_err(|why| format!("{} is `{written}` ({source}): {why}", $flag))?, source)
+                        let read = <$type as ParseSetting>::read(&raw);
+                        let raw = if <$type as ParseSetting>::IS_SECRET { "***".into() } else { raw.to_string_lossy() };
+                        (read.map_err(|error| format!("{} is `{raw}` ({source}): {error}", $flag))?, source)
                     }
                     (None, Some(value)) => (value, Source::File),
                     (None, None) => ($default, Source::Default),
                 };
-                shown.push(Shown { name: $flag, value: value.to_string_shown(), source, in_force: None });
+                resolved.push(ResolvedSetting { name: $flag, value: value.to_toml(), source, effective: None });
                 let $name = value;
             )+)+
-            Ok((Settings { $($($name,)+)+ }, shown))
+            Ok((Settings { $($($name,)+)+ }, resolved))
         }
     };
 }
 
 settings! {
     ["Network"]
-    /// Address and port to listen on: ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses). Anything but
-    /// loopback needs TLS, or --insecure
+    /// Address for client connections: ADDRESS:PORT, NAME:PORT, PORT (on 127.0.0.1) or :PORT (on all addresses). An
+    /// address other than loopback requires TLS or --insecure
     listen: ListenAddress = ListenAddress::of_this_machine(8080), "listen", "MILLRACE_LISTEN";
-    /// Address and port for the other nodes of a cluster. With it the server becomes part of one (`millrace cluster init`)
+    /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode: the node waits to
+    /// join a cluster through `millrace cluster init` or --join
     peer_listen: PeerListen = PeerListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
-    /// The peer-listen addresses of three or five nodes, with commas between them, the same on all: they become a cluster as soon as all are up.
-    /// A node that is part of one pays no heed to it
+    /// Comma-separated peer addresses of the three or five nodes that form a new cluster automatically once all are up.
+    /// Use the same list on all nodes. Ignored once the node belongs to a cluster
     join: String = String::new(), "join", "MILLRACE_JOIN";
-    /// A file with a secret of 32 characters or more, by which those nodes know each other. Not needed on loopback
+    /// File with a shared secret of at least 32 characters, which authenticates the nodes in --join. Not required on
+    /// loopback
     join_secret_file: PathBuf = PathBuf::new(), "join-secret-file", "MILLRACE_JOIN_SECRET_FILE";
-    /// The availability zone that this node of a cluster stands in. `millrace cluster status` shows it, and says when the cluster would not
-    /// bear the loss of one
+    /// Availability zone of this cluster node. `millrace cluster status` shows it, and warns if the loss of one zone
+    /// would cost the quorum
     zone: String = String::new(), "zone", "MILLRACE_ZONE";
-    /// Which messages to other nodes of a cluster are compressed, but for small ones. auto: those on links that are too slow
+    /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Small
+    /// messages are never compressed
     peer_compression: PeerCompression = PeerCompression::Auto, "peer-compression", "MILLRACE_PEER_COMPRESSION";
-    /// Connections per front; more are answered 429 and closed
+    /// Maximum number of client connections per worker. Further connections get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
-    /// Open append, read and SSE sessions per front; more are answered 429
+    /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
-    /// Bytes per second that the catch-up reads of one front share while append latency suffers. Otherwise they are not
-    /// limited. 0: never limit them
+    /// Rate limit for all catch-up reads of one worker, in bytes per second. Applies only while append latency is
+    /// elevated. 0 disables the limit
     catch_up_rate: ByteSize = ByteSize(256 << 20), "catch-up-rate", "MILLRACE_CATCH_UP_RATE";
-    /// Allow plain HTTP, and no access tokens, on an address that is not loopback
+    /// Allow plain HTTP, and requests without access tokens, on an address other than loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     insecure: bool = false, "insecure", "MILLRACE_INSECURE";
-    /// Send no CORS headers
+    /// Do not send CORS headers
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     no_cors: bool = false, "no-cors", "MILLRACE_NO_CORS";
-    /// Origins of web pages, with commas between them, that may use a server which asks for no access tokens, beside pages of this
-    /// machine; with access tokens, those whose pages may read answers (default: all). `*`: any
+    /// Comma-separated web origins for CORS, or `*` for any. If access tokens are not required, only these origins and
+    /// pages on this machine may use the server. If they are required, only these origins may read responses, and all
+    /// origins may if the list is empty
     cors_origin: Origins = Origins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
-    /// Serve /metrics without a token on an address that is not loopback, too
+    /// Serve /metrics without an access token even on an address other than loopback
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     open_metrics: bool = false, "open-metrics", "MILLRACE_OPEN_METRICS";
-    /// Worker threads that serve HTTP. 0: one for each available core (half as many with the drivers glommio and
-    /// threads), as far as memory allows
+    /// Number of worker threads, which serve client requests. 0 means one per available core (half as many with the
+    /// `glommio` and `threads` drivers), as far as memory allows
     fronts: u16 = 0, "fronts", "MILLRACE_FRONTS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
     ["Storage"]
-    /// Directory that holds everything the server stores
+    /// Data directory, which holds all of the node's local state
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
-    /// Shards, each with a log of its own; fixed when the directory is made. 0: what the directory has, or one for each
-    /// worker thread, as far as memory, log space and the cluster's groups allow
+    /// Number of shards, each a single-threaded engine with its own log. Fixed when the data directory is created. 0
+    /// means the existing number, or for a new directory one per worker, as far as memory, log space and the cluster's
+    /// groups allow
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
-    /// What runs the shards: inline (on the fronts' threads, the default), glommio (an executor per core), or plain threads
+    /// Runtime for the shards: `inline` (on the worker threads), `glommio` (one executor per shard) or `threads` (one
+    /// plain thread per shard). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
-    /// Disk space for the logs of all shards; when live data fills it, appends are refused and reads go on. 0: half of what is free
+    /// Maximum disk space for the logs of all shards, in bytes or with a unit such as 100GiB. When live data fills it,
+    /// appends are rejected and reads continue. 0 means half of the free space
     log_bytes_max: ByteSize = ByteSize(0), "log-bytes-max", "MILLRACE_LOG_BYTES_MAX";
-    /// Size of a log segment; fixed when the directory is made
+    /// Size of a log segment file, in bytes or with a unit: a multiple of 4KiB, and at least 16MiB. Fixed when the data
+    /// directory is created
     segment_bytes: ByteSize = ByteSize(128 << 20), "segment-bytes", "MILLRACE_SEGMENT_BYTES";
-    /// Where records go that have left the newest part of the log, so that it need not keep them: s3://BUCKET/PREFIX, gs://…, az://… or
-    /// file:/DIRECTORY. The same for all nodes of a cluster. Credentials come from the provider's usual variables
+    /// Object storage to which older records move, so that the log can evict them: s3://BUCKET/PREFIX,
+    /// gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:/DIRECTORY. Must be the same on all nodes. Credentials come
+    /// from the provider's standard environment variables
     tier: String = String::new(), "tier", "MILLRACE_TIER";
-    /// Buckets for the storage class Express, beside the tier: one in each of three zones, separated by commas, of which two have to have a
-    /// record before it is acknowledged. Or a single one
+    /// Buckets for the Express storage class: a single URL, or three comma-separated URLs in different zones. With
+    /// three, a record is acknowledged once two buckets have it. Requires --tier
     tier_express: String = String::new(), "tier-express", "MILLRACE_TIER_EXPRESS";
-    /// Storage class of streams for which none was set. Records of native ones are acknowledged when they are on the disks, those of
-    /// standard and express ones when they are in buckets
+    /// Default storage class of streams. `native` acknowledges a record once it is on the nodes' disks; `standard` and
+    /// `express` acknowledge it once it is in object storage
     storage_class: StorageClass = StorageClass::Native, "storage-class", "MILLRACE_STORAGE_CLASS";
-    /// Shards of each of the classes standard and express, 1 to 9. New streams are spread over them, and they over the nodes of a cluster.
-    /// Each makes objects of its own. The same for all nodes; it can be raised, and not lowered
+    /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
+    /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and
+    /// can be raised but not lowered
     class_shards: u8 = 1, "class-shards", "MILLRACE_CLASS_SHARDS";
-    /// Seconds after which records go to the tier at the latest. Where all disks are lost, so are records that are younger, and come back
-    /// from nowhere
+    /// Maximum time until a record is uploaded to the tier, in seconds. If every disk is lost, records newer than this
+    /// are lost (the RPO)
     tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";
-    /// Records that go into one object of the tier, where a segment has so many of one group: 8MiB to 64MiB. A stream that has a quarter of
-    /// it in a segment gets objects of its own
+    /// Target size of the records in one tier object, in bytes or with a unit, from 8MiB to 64MiB. Objects are smaller
+    /// if a log segment holds less of a group. A stream with at least a quarter of this size in one segment gets its
+    /// own objects
     tier_chunk_bytes: ByteSize = ByteSize(32 << 20), "tier-chunk-bytes", "MILLRACE_TIER_CHUNK_BYTES";
-    /// Whether records are compressed for the tier, where that makes them shorter. What is there is read either way
+    /// Compression for records uploaded to the tier, used only where it saves space. Existing objects stay readable
+    /// whatever the setting
     tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
-    /// Seconds after which an object in the tier that no node knows of may be deleted: whoever was storing it is gone. At least 300
+    /// Age in seconds after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At
+    /// least 300
     tier_strays_age_secs: u64 = 86_400, "tier-strays-age-secs", "MILLRACE_TIER_STRAYS_AGE_SECS";
-    /// S2's resource spec in JSON: basins and streams that every start makes, or configures as the file says, before it answers
+    /// JSON file in S2's resource spec format. At every start, the server creates or reconfigures the basins and
+    /// streams in it before it serves requests
     init_file: PathBuf = PathBuf::new(), "init-file", "MILLRACE_INIT_FILE";
-    /// Name of the location that this server is, as clients see it: 1 to 64 letters, digits, colons, periods and hyphens
+    /// Location name that the server reports to clients: 1 to 64 letters, digits, colons, periods and hyphens
     location: String = "local".to_owned(), "location", "MILLRACE_LOCATION";
     ["Memory"]
-    /// Memory that the defaults of the other settings are sized for. 0: the cgroup's limit, or the machine's memory
+    /// Memory limit from which the defaults of the other settings are derived, in bytes or with a unit such as 16GiB. 0
+    /// means the cgroup limit or the machine's memory
     memory_bytes_max: ByteSize = ByteSize(0), "memory-bytes-max", "MILLRACE_MEMORY_BYTES_MAX";
-    /// Memory for recent records, over all shards. Older ones are read from disk. 0: a thirty-second of
-    /// memory-bytes-max
+    /// Memory for the cache of recent records across all shards, in bytes or with a unit. Older records are read from
+    /// disk. 0 means about 1/32 of --memory-bytes-max
     cache_bytes_max: ByteSize = ByteSize(0), "cache-bytes-max", "MILLRACE_CACHE_BYTES_MAX";
-    /// Memory for the index of the newest segments, and for blocks of that of older ones, over all shards. 0: a
-    /// sixty-fourth of memory-bytes-max, and more for several shards
+    /// Memory for the index of the newest segments and for cached index blocks of older ones, across all shards, in
+    /// bytes or with a unit. 0 means about 1/64 of --memory-bytes-max, or more with several shards
     index_bytes_max: ByteSize = ByteSize(0), "index-bytes-max", "MILLRACE_INDEX_BYTES_MAX";
-    /// Memory for records that are read from the tier, where there is one
+    /// Memory for the cache of records read from the tier, in bytes or with a unit. Used only with --tier
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
-    /// Disk for records that are read from the tier more than once, beside the log in the data directory. 0: none
+    /// Disk space in the data directory, in addition to the log, for caching records that are read from the tier
+    /// repeatedly, in bytes or with a unit. 0 disables the disk cache
     tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max", "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
-    /// Memory per front for request bodies and for batches on their way to slow readers; beyond it requests are
-    /// answered 429 and readers fetch no further ahead. 0: 512MiB, or less if memory-bytes-max requires it
+    /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit. At the
+    /// limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if --memory-bytes-max
+    /// requires it
     front_bytes_max: ByteSize = ByteSize(0), "front-bytes-max", "MILLRACE_FRONT_BYTES_MAX";
-    /// Readers that wait at the tail of streams, per shard; more are answered 429
+    /// Maximum number of readers per shard that wait at the tail of a stream. Further readers get status 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
-    /// Basins that may exist; one more is answered 403. A server that has more already keeps them
+    /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
-    /// Streams that may exist, each shard its share; one more is answered 403. 0: as many as a quarter of
-    /// memory-bytes-max has room for
+    /// Maximum number of streams, divided evenly among the shards. Creating another one fails with status 403. 0 means
+    /// as many as fit in a quarter of --memory-bytes-max
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     ["TLS"]
-    /// Certificate chain in PEM; with tls-key the port speaks TLS only. Read again when the file changes, and on SIGHUP
+    /// PEM certificate chain for client connections. With it and --tls-key, the client port accepts only TLS. Reloaded
+    /// when the file changes and on SIGHUP
     tls_cert: PathBuf = PathBuf::new(), "tls-cert", "MILLRACE_TLS_CERT";
-    /// Private key of the certificate in PEM
+    /// PEM private key for --tls-cert
     tls_key: PathBuf = PathBuf::new(), "tls-key", "MILLRACE_TLS_KEY";
-    /// Certificates in PEM of those who may sign for clients; with it every client must show a certificate
+    /// PEM certificates of the authorities that sign client certificates. If set, every client must present a
+    /// certificate (mutual TLS)
     tls_client_ca: PathBuf = PathBuf::new(), "tls-client-ca", "MILLRACE_TLS_CLIENT_CA";
-    /// TLS with a certificate that the server signs itself and keeps in the data directory: for development
+    /// Enable TLS with a self-signed certificate, which the server generates and stores in the data directory. For
+    /// development
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     tls_self: bool = false, "tls-self", "MILLRACE_TLS_SELF";
-    /// Certificate chain in PEM that this node shows to the other nodes of its cluster, in place of the one that it has made itself. Read
-    /// again like tls-cert
+    /// PEM certificate chain that this node presents to other nodes instead of its self-signed certificate. Reloaded
+    /// when the file changes and on SIGHUP
     peer_cert: PathBuf = PathBuf::new(), "peer-cert", "MILLRACE_PEER_CERT";
-    /// Private key of that certificate in PEM
+    /// PEM private key for --peer-cert
     peer_key: PathBuf = PathBuf::new(), "peer-key", "MILLRACE_PEER_KEY";
-    /// Certificates in PEM of those who may sign for nodes; with it every other node, and `millrace cluster`, must show a certificate
+    /// PEM certificates of the authorities that sign node certificates. If set, other nodes and `millrace cluster` must
+    /// present a certificate (mutual TLS)
     peer_ca: PathBuf = PathBuf::new(), "peer-ca", "MILLRACE_PEER_CA";
     ["Access"]
-    /// Whether requests need an access token. auto: yes with a root token in the settings, and on any address that is not
-    /// loopback unless --insecure
+    /// Authentication mode. `auto` requires access tokens if a root token is configured, or if the listen address is
+    /// not loopback and --insecure is not set
     auth: AuthChoice = AuthChoice::Auto, "auth", "MILLRACE_AUTH";
-    /// The secret of the root token, 16 to 512 visible ASCII characters. Better given as a variable or a file than as a flag,
-    /// which all users of the machine see
+    /// Root access token: 16 to 512 visible ASCII characters. Prefer the environment variable or --root-token-file,
+    /// because every user of the machine can see flags
     #[arg(hide_env_values = true)]
     root_token: RootToken = RootToken::none(), "root-token", "MILLRACE_ROOT_TOKEN";
-    /// A file that holds the root token and nothing else
+    /// File that contains only the root access token
     root_token_file: RootTokenFile = RootTokenFile::none(), "root-token-file", "MILLRACE_ROOT_TOKEN_FILE";
-    /// Where a root token that the server has made goes: a file that must not be there yet, or `-` for stdout. By default it is
-    /// shown on a terminal, and else written to `root-token` in the data directory
+    /// Destination for a root token that the server generates: a file that does not exist yet, or `-` for stdout. By
+    /// default the token is printed if stdout is a terminal, and otherwise written to `root-token` in the data
+    /// directory
     root_token_out: PathBuf = PathBuf::new(), "root-token-out", "MILLRACE_ROOT_TOKEN_OUT";
     ["Limits"]
-    /// Limits of each access token, over all fronts: any of appends-per-second=N, bytes-per-second=SIZE, burst-ms=N and
-    /// sessions=N, with commas between them. More are answered 429; append sessions are slowed down instead
+    /// Rate limits for each access token, across all workers: a comma-separated list of appends-per-second=N,
+    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
+    /// throttled instead
     token_limits: NameLimits = NameLimits::off(), "token-limits", "MILLRACE_TOKEN_LIMITS";
-    /// The same for each basin
+    /// Rate limits for each basin, across all workers: a comma-separated list of appends-per-second=N,
+    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
+    /// throttled instead
     basin_limits: NameLimits = NameLimits::off(), "basin-limits", "MILLRACE_BASIN_LIMITS";
-    /// The same for each stream
+    /// Rate limits for each stream, across all workers: a comma-separated list of appends-per-second=N,
+    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
+    /// throttled instead
     stream_limits: NameLimits = NameLimits::off(), "stream-limits", "MILLRACE_STREAM_LIMITS";
     ["Log"]
-    /// What is logged to stderr, as `tracing` filters: `info`, `debug`, `millrace=debug,warn`
+    /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
+    /// as `millrace=debug,warn`
     log: String = LOG_DEFAULT.to_owned(), "log", "MILLRACE_LOG";
-    /// How a line of the log looks: text, or json (an object per line)
+    /// Format of the server log: `text`, or `json` for one object per line
     log_format: LogFormat = LogFormat::Text, "log-format", "MILLRACE_LOG_FORMAT";
 }
 
-/// Whether requests need an access token.
+/// The authentication mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum AuthChoice {
-    /// As the address and the other settings say.
+    /// Decide from the listen address and the other settings.
     Auto,
-    /// No.
+    /// Do not require access tokens.
     Off,
-    /// Yes.
+    /// Require an access token for every request.
     Required,
 }
 
-/// What runs the shards.
+/// The runtime for the shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum DriverChoice {
-    /// Inline.
+    /// The default, which is `inline`.
     Auto,
-    /// Every shard on the thread of a front.
+    /// Run each shard on a worker thread.
     Inline,
-    /// Glommio, or refuse to start.
+    /// Run each shard on a Glommio executor, and fail to start if Glommio is unavailable.
     Glommio,
     /// One plain thread per shard.
     Threads,
 }
 
-/// Storage classes.
+/// A storage class, which determines when a record is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum StorageClass {
-    /// On the disks.
+    /// Acknowledged once on the nodes' disks.
     Native,
-    /// In the tier, too.
+    /// Acknowledged once in the tier's bucket.
     Standard,
-    /// In buckets of its own, too.
+    /// Acknowledged once in the Express buckets.
     Express,
 }
 
-/// Of records in the tier.
+/// The compression of records in the tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TierCompression {
-    /// Each MiB by itself.
+    /// Compress each MiB separately with zstd.
     Zstd,
-    /// They stay as they are.
+    /// Do not compress.
     None,
 }
 
-/// `serve` as it stands on the command line.
+/// The command-line arguments of `millrace serve`.
 #[derive(Debug)]
 pub(crate) struct ServeArgs {
     flags: Flags,
@@ -299,17 +331,18 @@ pub(crate) struct ServeArgs {
 /// Flags that are not settings.
 #[derive(Debug, Args)]
 struct Extra {
-    /// A TOML file with settings; its keys are the flags' names
+    /// TOML settings file. Its keys are the flag names without the leading dashes
     #[arg(long, env = "MILLRACE_CONFIG")]
     config: Option<PathBuf>,
-    /// Print every setting, where it came from and what is in force, then exit
+    /// Print every setting with its source and effective value, and exit
     #[arg(long)]
     print_config: bool,
-    /// Check all settings and the files that they name, say what is wrong, then exit with 0 or 2. Nothing is touched
+    /// Validate the settings and the files that they refer to without changing anything, and exit with status 0 (valid)
+    /// or 2 (invalid)
     #[arg(long)]
     check_config: bool,
-    /// Start on a damaged log and cut it before the damage: everything from there on is lost. For one start only, so it is
-    /// neither a variable nor a key of the file
+    /// Start despite a corrupt log by truncating it before the corruption. All later records are lost. Applies to one
+    /// start only, so it has no environment variable or file key
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -333,7 +366,7 @@ impl Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
         let command = Extra::augment_args(Flags::augment_args(command));
         let command = command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"));
-        about().into_iter().fold(command, |command, about| command.mut_arg(about.id, |arg| about.describe(arg)))
+        setting_infos().into_iter().fold(command, |command, info| command.mut_arg(info.id, |arg| info.describe(arg)))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -341,15 +374,15 @@ impl Args for ServeArgs {
     }
 }
 
-/// What the help and the variables need to know of a setting.
-struct About {
+/// The metadata of a setting that is needed for its help text and its environment variable.
+struct SettingInfo {
     id: &'static str,
     variable: &'static str,
     default: String,
     choices: Vec<String>,
 }
 
-impl About {
+impl SettingInfo {
     fn describe(self, arg: clap::Arg) -> clap::Arg {
         let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         if !self.choices.is_empty() {
@@ -360,26 +393,26 @@ impl About {
             help += &format!(" [default: {default}]");
         }
         let arg = arg.help(help);
-        // Nobody means a server without a root token by an empty one.
+        // An empty root token is almost certainly a mistake, so it must not be treated as unset.
         if SECRETS.contains(&self.variable) { arg } else { without_empty_variable(arg, self.variable) }
     }
 }
 
-/// An empty variable is the same as none.
+/// Treats an empty environment variable as unset.
 fn without_empty_variable(arg: clap::Arg, variable: &str) -> clap::Arg {
     let is_empty = std::env::var_os(variable).is_some_and(|value| value.is_empty());
     if is_empty { arg.env(None::<&'static str>) } else { arg }
 }
 
-/// Variables that are refused when they are empty.
+/// Variables for which an empty value is an error.
 const SECRETS: [&str; 2] = ["MILLRACE_ROOT_TOKEN", "MILLRACE_ROOT_TOKEN_FILE"];
-/// Variables that are no settings. A build that makes no faults reads no plan of them, and so does not know its variable.
+/// Known variables that are not settings. Only a build with fault injection knows `MILLRACE_FAULTS`.
 #[cfg(not(feature = "faults"))]
 const OTHER_VARIABLES: [&str; 1] = ["MILLRACE_CONFIG"];
 #[cfg(feature = "faults")]
 const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 
-/// What the command line, the environment and the file came to.
+/// The result of combining the command line, the environment and the settings file.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     /// The final values, once `sizing` has replaced the zeros that stand for a default.
@@ -387,16 +420,16 @@ pub(crate) struct Loaded {
     /// Number of shards, set by `sizing`. `settings.shards` stays 0 unless the operator has set it.
     pub(crate) shards_count: u16,
     /// Each value with its source, for `--print-config`.
-    pub(crate) shown: Vec<Shown>,
+    pub(crate) shown: Vec<ResolvedSetting>,
     /// The settings file.
     pub(crate) file: Option<SettingsFile>,
-    /// What is no reason to refuse them.
+    /// Problems that do not prevent a start.
     pub(crate) warnings: Vec<String>,
-    /// Whether to print and exit.
+    /// True with `--print-config`.
     pub(crate) print_config: bool,
-    /// Whether to check and exit.
+    /// True with `--check-config`.
     pub(crate) check_config: bool,
-    /// Whether a damaged log is cut before the damage.
+    /// True with `--accept-data-loss`, which truncates a corrupt log before the corruption.
     pub(crate) accept_data_loss: bool,
 }
 
@@ -404,23 +437,24 @@ impl Loaded {
     /// Records the values that the server has chosen, for `--print-config`.
     pub(crate) fn record_effective_values(&mut self) {
         for shown in &mut self.shown {
-            shown.in_force = in_force(&self.settings, self.shards_count, shown.name);
+            shown.effective = effective_value(&self.settings, self.shards_count, shown.name);
         }
     }
 
-    /// A refusal that begins with the setting that is refused, and where that came from.
+    /// Appends the source of a setting to an error message that begins with `<setting> is `.
     #[must_use]
     pub(crate) fn with_source(&self, why: String) -> String {
         let named = self.shown.iter().find(|shown| why.starts_with(&format!("{} is ", shown.name)));
-        named.map_or_else(|| why.clone(), |shown| format!("{why} (it comes from: {})", shown.source))
+        named.map_or_else(|| why.clone(), |shown| format!("{why} (source: {})", shown.source))
     }
 }
 
 impl ServeArgs {
-    /// Reads the file, if one is named, and puts all sources together.
+    /// Reads the settings file, if there is one, and combines all sources.
     ///
     /// # Errors
-    /// When the file cannot be read or has a key or value that is not known. The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be read, or a key or value is invalid.
     pub(crate) fn load(self) -> Result<Loaded, String> {
         let file = match &self.extra.config {
             Some(path) => read_file(path)?,
@@ -444,7 +478,7 @@ impl ServeArgs {
 }
 
 impl Settings {
-    /// The storage classes on offer, the one of streams without a class first.
+    /// Returns the available storage classes, with the default class first.
     #[must_use]
     pub(crate) fn storage_classes(&self) -> Vec<&'static str> {
         let mut classes = vec![(StorageClass::Native, "native")];
@@ -454,7 +488,7 @@ impl Settings {
         classes.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// How chunks are made for the tier.
+    /// Returns the chunk size and compression for tier uploads.
     #[must_use]
     pub(crate) fn tier_packing(&self) -> tiering::Packing {
         let compression = match self.tier_compression {
@@ -464,13 +498,13 @@ impl Settings {
         tiering::Packing { chunk_bytes: usize::try_from(self.tier_chunk_bytes.0).unwrap_or(usize::MAX), compression }
     }
 
-    /// The addresses of `join`.
+    /// Returns the addresses in `--join`.
     #[must_use]
     pub(crate) fn joined(&self) -> Vec<String> {
         self.join.split_terminator(',').map(|address| address.trim().to_owned()).collect()
     }
 
-    /// Whether a request without an access token is refused.
+    /// Returns whether requests need an access token.
     #[must_use]
     pub(crate) fn requires_tokens(&self) -> bool {
         match self.auth {
@@ -480,18 +514,18 @@ impl Settings {
         }
     }
 
-    /// Whether `/metrics` is served without an access token.
+    /// Returns whether `/metrics` is served without an access token.
     #[must_use]
     pub(crate) fn opens_metrics(&self) -> bool {
         self.open_metrics || !self.requires_tokens() || self.listen.ip().is_loopback()
     }
 }
 
-/// What is logged when nothing else is asked for.
+/// The default log filter.
 const LOG_DEFAULT: &str = "info";
 
-/// What comes of a setting that leaves the value to the server.
-fn in_force(settings: &Settings, shards_count: u16, name: &str) -> Option<String> {
+/// Returns the effective value of a setting that the server may choose itself.
+fn effective_value(settings: &Settings, shards_count: u16, name: &str) -> Option<String> {
     match name {
         "fronts" => Some(settings.fronts.to_string()),
         "cache-bytes-max" => Some(settings.cache_bytes_max.to_string()),
@@ -506,14 +540,14 @@ fn in_force(settings: &Settings, shards_count: u16, name: &str) -> Option<String
     }
 }
 
-/// What a data directory was made with, if it is one.
+/// Returns the shard count of an existing data directory.
 pub(crate) fn recorded_shards_count(data: &Path) -> Option<u16> {
     let text = std::fs::read_to_string(data.join("millrace.toml")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok()
 }
 
 fn warn(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
-    let known: Vec<&str> = about().into_iter().map(|about| about.variable).chain(OTHER_VARIABLES).collect();
+    let known: Vec<&str> = setting_infos().into_iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
     let mut warnings = warnings::unknown_variables(std::env::vars_os(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),

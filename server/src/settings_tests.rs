@@ -1,4 +1,4 @@
-//! Precedence of settings: flag over environment over file over default.
+//! Tests of parsing, validation and precedence of settings: flag, then environment, then file, then default.
 
 use clap::{Command, FromArgMatches};
 
@@ -145,7 +145,7 @@ fn a_value_that_is_none_is_refused_with_its_name_its_source_and_what_is_allowed(
         let error = load(&args).expect_err("no such value");
         assert!(named.iter().all(|part| error.contains(part)), "{error}");
     }
-    assert!(load(&["--data", ""]).expect("for the check to say").settings.check().is_err());
+    assert!(load(&["--data", ""]).expect("rejected only by the check").settings.check().is_err());
 }
 
 #[test]
@@ -164,9 +164,9 @@ fn what_the_server_decides_is_shown_beside_the_setting() {
     let data = dir.path().display().to_string();
     let loaded = load(&["--data", &data, "--auth", "required"]).expect("valid");
     let line = |name: &str| loaded.shown.iter().find(|s| s.name == name).expect("a setting").to_string();
-    assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; in force: 7"));
-    assert!(line("auth").ends_with("# flag --auth; in force: required"), "{}", line("auth"));
-    assert!(line("fronts").contains("in force: "));
+    assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
+    assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
+    assert!(line("fronts").contains("effective: "));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn a_file_with_a_secret_that_others_may_read_is_warned_of() {
     use std::os::unix::fs::PermissionsExt as _;
     let (_dir, path) = file("a-root-token-of-the-tests\n");
     for (mode, count) in [(0o600, 0), (0o640, 1), (0o604, 1)] {
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("it is ours");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("the test owns the file");
         let loaded = load(&["--root-token-file", &path]).expect("valid");
         let told = loaded.warnings.iter().filter(|warning| warning.contains(&path)).count();
         assert_eq!(told, count, "{mode:o}: {:?}", loaded.warnings);
@@ -203,8 +203,8 @@ fn a_value_that_makes_no_sense_is_refused_with_its_source() {
         (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
         (["--config", &path], ["location is `rack 7`", "letters", "file"]),
     ] {
-        let loaded = load(&[&args[..], &["--data", &data]].concat()).expect("well written");
-        let why = loaded.with_source(loaded.settings.check().expect_err("no sense"));
+        let loaded = load(&[&args[..], &["--data", &data]].concat()).expect("parses");
+        let why = loaded.with_source(loaded.settings.check().expect_err("invalid value"));
         assert!(named.iter().all(|part| why.contains(part)), "{why}");
     }
 }

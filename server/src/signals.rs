@@ -1,6 +1,6 @@
-//! What signals do to a server, by how far it is: SIGTERM and SIGINT end it, SIGHUP makes it read files again.
+//! Signal handling: SIGTERM and SIGINT stop the server, and SIGHUP reloads files. The details depend on the [`Stage`].
 //!
-//! SIGPIPE does nothing: Rust ignores it, and a write to who has gone is an error like others.
+//! SIGPIPE has no effect: Rust ignores it, so a write to a closed connection is an ordinary error.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,34 +12,35 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::log;
 use crate::process::{self, EXIT_FRONT};
 
-/// Signals in so short a time are one: `timeout` and supervisors send theirs to a process and to its group.
+/// Signals within this window count as one, because `timeout` and supervisors signal both a process and its group.
 const REPEAT_TIME: Duration = Duration::from_secs(2);
-/// Exit status of a server that was told to stop at once.
+/// Exit status if a second signal aborts the graceful shutdown.
 const EXIT_ABORTED: i32 = 1;
 
-/// What SIGHUP does.
+/// The action for SIGHUP.
 type Reload = Box<dyn Fn() + Send>;
 
-/// How far the process is.
+/// The stage of the process's lifecycle.
 enum Stage {
-    /// Nobody is served yet: there is nothing to drain.
+    /// No requests are served yet, so there is nothing to drain.
     Starting { is_reload_due: bool },
-    /// Whoever waits is told of the end.
+    /// Requests may be served. A stop signal is passed on through `shutdown`.
     Serving { reload: Reload, told: mpsc::Sender<()> },
-    /// Since then.
+    /// A graceful shutdown is in progress.
     Draining { since: Instant },
 }
 
-/// The signals of this process, from [`Signals::listen`] on.
+/// The process's signal handlers, installed by [`Signals::listen`].
 pub(crate) struct Signals {
     stage: Arc<Mutex<Stage>>,
 }
 
 impl Signals {
-    /// Takes signals from now on. One that ends the process does so at once as long as nobody is served.
+    /// Installs the handlers. Until [`Signals::serve`] is called, a stop signal exits the process immediately.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If a handler or the signal thread cannot be created.
     pub(crate) fn listen() -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let entered = runtime.enter();
@@ -59,7 +60,7 @@ impl Signals {
         };
         let living = move || {
             let ended = catch_unwind(AssertUnwindSafe(|| runtime.block_on(listening)));
-            // The panic has been logged. A server that hears no signal any more could only be killed.
+            // The panic has already been logged. Exit, because a server that handles no signals could only be killed.
             if ended.is_err() {
                 log::exit(EXIT_FRONT);
             }
@@ -68,8 +69,9 @@ impl Signals {
         Ok(signals)
     }
 
-    /// From now on somebody may be served, so that the end is a drain: whoever has what this returns is told of it. SIGHUP
-    /// calls `reload`.
+    /// Enters the serving stage, in which a stop signal starts a graceful shutdown and SIGHUP calls `reload`.
+    ///
+    /// Returns a channel that receives the shutdown request.
     pub(crate) fn serve(&self, reload: impl Fn() + Send + 'static) -> mpsc::Receiver<()> {
         let (told, end) = mpsc::channel();
         let mut stage = lock(&self.stage);
@@ -89,24 +91,24 @@ fn lock(stage: &Mutex<Stage>) -> MutexGuard<'_, Stage> {
 fn end(stage: &Mutex<Stage>, name: &str) {
     let mut stage = lock(stage);
     let is_ours = process::take_own_signal();
-    // Whoever stops a process wants it to stay so, though another node has asked it to begin again.
+    // An external stop signal cancels a restart that another node has requested.
     let would_begin_again = (!is_ours || matches!(*stage, Stage::Draining { .. })) && process::end_for_good();
     match &*stage {
         Stage::Draining { .. } if is_ours => {}
         Stage::Draining { .. } if would_begin_again => {
-            tracing::info!("{name}: draining already, and does not begin again behind that");
+            tracing::info!(signal = name, "already draining; pending restart cancelled");
             *stage = Stage::Draining { since: Instant::now() };
         }
         Stage::Starting { .. } if is_ours => {
-            // It has become part of a cluster before it was done with its start.
+            // The node joined a cluster before its start-up had finished.
             tracing::info!("restarting to apply a cluster change");
             log::end();
             let error = process::begin_again();
-            tracing::error!(status = EXIT_ABORTED, "cannot begin again: {error}");
+            tracing::error!(status = EXIT_ABORTED, %error, "failed to restart; start the server manually");
             log::exit(EXIT_ABORTED);
         }
         Stage::Starting { .. } => {
-            tracing::info!("{name} before the start was over: stopped, nothing was accepted yet");
+            tracing::info!(signal = name, "stopped during start-up; no writes had been accepted");
             log::exit(0);
         }
         Stage::Serving { told, .. } => {
@@ -114,23 +116,24 @@ fn end(stage: &Mutex<Stage>, name: &str) {
                 tracing::info!("restarting to apply a cluster change: draining");
             } else {
                 tracing::info!(
-                    "{name}: draining; another one later than {} s from now stops at once",
-                    REPEAT_TIME.as_secs()
+                    signal = name,
+                    repeat_after_secs = REPEAT_TIME.as_secs(),
+                    "draining; repeat the signal to stop immediately"
                 );
             }
-            // Who does not listen any more is on its way out already.
+            // If the receiver is gone, the process is already exiting.
             let _ = told.send(());
             *stage = Stage::Draining { since: Instant::now() };
         }
         Stage::Draining { since } if since.elapsed() < REPEAT_TIME => {
-            tracing::info!("{name} again within {} s is taken for the same one", REPEAT_TIME.as_secs());
+            tracing::info!(signal = name, window_secs = REPEAT_TIME.as_secs(), "duplicate signal ignored");
         }
         Stage::Draining { since } => {
             tracing::error!(
                 status = EXIT_ABORTED,
-                "{name} again after {} s of draining: stopped at once. All that was acknowledged is durable; what was not \
-                 yet answered may be lost",
-                since.elapsed().as_secs()
+                signal = name,
+                draining_secs = since.elapsed().as_secs(),
+                "drain aborted by a second signal; acknowledged writes are durable, unacknowledged writes may be lost"
             );
             log::exit(EXIT_ABORTED);
         }
@@ -141,6 +144,6 @@ fn hang_up(stage: &Mutex<Stage>) {
     match &mut *lock(stage) {
         Stage::Starting { is_reload_due } => *is_reload_due = true,
         Stage::Serving { reload, .. } => reload(),
-        Stage::Draining { .. } => tracing::info!("SIGHUP: nothing is read again by a server that stops"),
+        Stage::Draining { .. } => tracing::info!("SIGHUP ignored during shutdown"),
     }
 }

@@ -1,4 +1,4 @@
-//! Sizes as people write them: `128MiB`, `4 GiB`, `10GB`, `65536`. A letter alone is binary: `10g` is 10 GiB.
+//! Byte sizes with units: `128MiB`, `4 GiB`, `10GB`, `65536`. A single letter is a binary unit, so `10g` is 10 GiB.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, de};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ByteSize(pub(crate) u64);
 
-/// Binary ones first: they are shown where both are as short.
+/// Binary units come first, so that they win ties in parsing and display.
 const UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -23,7 +23,7 @@ const UNITS: [(&str, u64); 9] = [
 ];
 
 impl ByteSize {
-    /// As a size in memory.
+    /// Converts to `usize`, saturating.
     #[must_use]
     pub(crate) fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
@@ -46,8 +46,8 @@ impl FromStr for ByteSize {
         };
         bytes.map(Self).ok_or_else(|| {
             format!(
-                "`{text}` is not a size: write a whole number with B, KiB, MiB, GiB or TiB, or with KB, MB, GB or TB for \
-                 powers of 1000"
+                "`{text}` is not a valid size. Use a whole number with B, KiB, MiB, GiB or TiB, or with KB, MB, \
+                 GB or TB for powers of 1000"
             )
         })
     }
@@ -55,7 +55,7 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The first of those that make the smallest number.
+        // Use the first unit that gives the smallest whole number.
         let exact = UNITS.iter().filter(|(_, unit)| self.0 != 0 && self.0.is_multiple_of(*unit));
         let (name, unit) = exact.min_by_key(|(_, unit)| self.0 / unit).unwrap_or(&("B", 1));
         write!(f, "{}{name}", self.0 / unit)
@@ -66,13 +66,13 @@ impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Written {
+        enum RawSize {
             Number(u64),
             Text(String),
         }
-        match Written::deserialize(deserializer)? {
-            Written::Number(bytes) => Ok(Self(bytes)),
-            Written::Text(text) => text.parse().map_err(de::Error::custom),
+        match RawSize::deserialize(deserializer)? {
+            RawSize::Number(bytes) => Ok(Self(bytes)),
+            RawSize::Text(text) => text.parse().map_err(de::Error::custom),
         }
     }
 }

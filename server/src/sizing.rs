@@ -26,8 +26,8 @@ pub(crate) fn apply(mut loaded: Loaded) -> Result<Loaded, String> {
     }
     if plan.bytes() > machine.memory_bytes {
         loaded.warnings.push(format!(
-            "the settings allow {} MiB of memory, but the limit is {} MiB, so the process may be killed under load. \
-             Lower front-bytes-max, cache-bytes-max, index-bytes-max or fronts, or raise the limit",
+            "the settings allow {} MiB of memory, but the limit is {} MiB, so the process may be killed under \
+             load. Lower worker-bytes-max, cache-bytes-max, index-bytes-max or workers, or raise the limit",
             plan.bytes() / MIB,
             machine.memory_bytes / MIB
         ));
@@ -209,7 +209,7 @@ const SHARD_SEGMENTS_MIN: u64 = 16;
 const REQUESTS_MAX: usize = 4096;
 /// The program itself, its threads and what the allocator retains, approximately.
 const PROGRAM_BYTES: u64 = 64 * MIB;
-/// A worker can exceed `front-bytes-max` until it has evicted clients. It stays within this multiple.
+/// A worker can exceed `worker-bytes-max` until it has evicted clients. It stays within this multiple.
 const WORKER_OVERHEAD: u64 = 2;
 /// A worker or shard is added only if every worker keeps this much.
 const WORKER_BYTES_WANTED: u64 = 64 * MIB;

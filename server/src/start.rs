@@ -1,5 +1,6 @@
-//! What is made before anybody is let in: a root token, and what the init file names. The first front does it, with the shards
-//! behind it; the others wait.
+//! Start-up tasks that must finish before clients are accepted: creating a root token and applying the init file.
+//!
+//! Worker 0 runs them against the shards while the other workers wait.
 
 pub(crate) mod init;
 pub(crate) mod listener;

@@ -1,10 +1,12 @@
-//! The async face of the shards: a front asks with an [`Op`] and awaits the [`Reply`].
+//! The asynchronous client for the shards: a worker sends an [`Op`] and awaits the [`Reply`]. In a cluster, the client
+//! forwards a request to the node that leads its group.
 //!
-//! Nothing is asked but in somebody's name ([`Store::by`]), and nothing once that one's access token has ended: a permission
-//! counts when a thing is done, not when the head of its request was read.
+//! Every request is made on behalf of an API client ([`ShardClient::authorized`]), and none is sent once that client's
+//! token has ended. Permissions are thus checked when an operation starts, not only when the request head is read.
 //!
-//! One per front, `!Send`, no locks. Requests wait in a slab whose places are used again; a place's generation is part
-//! of the token, so an answer to somebody who has left finds nobody. Bounded by what the lanes of the port take.
+//! There is one client per worker. It is `!Send` and takes no locks. Pending requests live in a generational slab, so a
+//! reply to a cancelled request is dropped even if its slot has been reused. The queues to the shards bound the size of
+//! the slab.
 
 pub(crate) mod class;
 pub(crate) mod leader_wait;
@@ -28,7 +30,7 @@ use crate::peers::Links;
 use crate::peers::asks::{Outcome, Sent};
 use crate::router::Router;
 
-/// A front's way to its shards. Clones are the same.
+/// A worker's client for its shards. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Store(Rc<Inner>);
 
@@ -36,19 +38,19 @@ struct Inner {
     front: u16,
     port: RefCell<FrontPort>,
     places: RefCell<Places>,
-    /// The pump, while it sleeps.
+    /// The waker of the pump task while it sleeps.
     pump: RefCell<Option<Waker>>,
-    /// Whoever found a lane full.
+    /// Tasks that found a shard queue full.
     room: RefCell<Vec<Waker>>,
     sessions: Cell<u64>,
-    /// Other nodes, where there are any.
+    /// Connections to the other nodes, in a cluster.
     links: Option<Rc<Links>>,
     /// The storage classes that have shards.
     classes: Box<[(GroupId, ShardId)]>,
     hints: Hints,
 }
 
-/// A request that is on its way. Dropping it forgets the answer, and cancels a follow.
+/// A request in flight. Dropping it discards the reply, and cancels a follow.
 pub(crate) struct Pending {
     store: Store,
     token: u64,
@@ -56,45 +58,46 @@ pub(crate) struct Pending {
     answered: bool,
 }
 
-/// Who is to be told when nobody waits for an answer any more.
+/// The destination of a request, which determines what must be notified on cancellation.
 #[derive(Clone, Copy)]
 enum Asked {
-    /// Nobody: it answers anyway.
+    /// A local shard, which replies regardless and needs no notification.
     Shard,
-    /// The shard that has a follow.
+    /// A local shard that holds a follow.
     Follow(ShardId),
     Node,
 }
 
-/// The same, in the name of one caller.
+/// A shard client that acts with the permissions of one API client.
 #[derive(Clone, Copy)]
 pub(crate) struct By<'a> {
     store: &'a Store,
     access: &'a Access,
 }
 
-/// Why a request was not sent. Nothing has happened.
+/// The reason that a request was not sent. The request had no effect.
 pub(crate) enum Unsent {
-    /// The lane is full; see [`Store::wait_for_room`].
+    /// The shard queue is full; see [`ShardClient::wait_for_queue_space`].
     Full(Box<Op>),
-    /// The caller's access token was revoked, or has expired, or may have been revoked.
+    /// The client's access token has expired, was revoked, or may have been revoked.
     Refused(Failure),
 }
 
 impl By<'_> {
-    /// Sends a request. It leaves with all others of this turn of the runtime.
+    /// Submits a request. It is flushed together with all other requests of this runtime iteration.
     ///
     /// # Errors
-    /// When the lane is full, or the caller may do nothing any more.
+    /// Fails if the shard queue is full or the client's token is no longer valid.
     pub(crate) fn submit(self, shard: ShardId, op: Op) -> Result<Pending, Unsent> {
         self.access.check().map_err(Unsent::Refused)?;
         self.store.send(shard, op).map_err(|op| Unsent::Full(Box::new(op)))
     }
 
-    /// Sends a request and awaits the answer. One for a stream goes on to the shard of its storage class, if it is there.
+    /// Sends a request and awaits the reply. A request for a stream in a storage class is redirected to the shard of
+    /// that class.
     ///
     /// # Errors
-    /// What the shard says, busy when the lane is full, or that the caller's token has ended.
+    /// Returns the shard's failure, `Busy` if the queue is full, or the failure for an ended token.
     pub(crate) async fn ask(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         if self.has_one_way(&op) {
             return answered(self.begin(shard, op)?.await);
@@ -102,12 +105,13 @@ impl By<'_> {
         self.go_round(shard, op).await.map(|(reply, _)| reply)
     }
 
-    /// Whether a request is asked once, of a shard here.
+    /// Returns true if a request goes to a local shard exactly once, without retries or redirects.
     fn has_one_way(self, op: &Op) -> bool {
         self.store.0.links.is_none() && !self.may_be_elsewhere(op)
     }
 
-    /// Asks for any other. Boxed: what a request has room for is copied several times, whether it is used or not.
+    /// Sends a request that may need retries or redirects. The future is boxed, because its full size would otherwise
+    /// be copied several times for every request.
     fn go_round(self, shard: ShardId, op: Op) -> Pin<Box<impl Future<Output = Result<(Reply, Found), Failure>>>> {
         Box::pin(async move {
             if self.may_be_elsewhere(&op) {
@@ -117,7 +121,7 @@ impl By<'_> {
         })
     }
 
-    /// Asks one group. Where there are other nodes it is sent again while nobody leads.
+    /// Sends a request to one group. In a cluster, retries for a limited time while the group has no leader.
     async fn ask_leader(self, shard: ShardId, op: Op) -> Result<Reply, Failure> {
         if self.store.0.links.is_none() {
             return answered(self.begin(shard, op)?.await);
@@ -135,7 +139,7 @@ impl By<'_> {
         }
     }
 
-    /// [`By::submit`], for who does not wait for room.
+    /// Like [`AuthorizedClient::submit`], but turns a full queue into a `Busy` failure.
     fn begin(self, shard: ShardId, op: Op) -> Result<Pending, Failure> {
         self.access.check()?;
         self.store.send(shard, op).map_err(|_| Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }.into())
@@ -147,7 +151,7 @@ fn answered(reply: Reply) -> Result<Reply, Failure> {
 }
 
 impl Store {
-    /// A store over `port`, and `links` to other nodes. Somebody must run [`Store::pump`].
+    /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
     #[must_use]
     pub(crate) fn new(port: FrontPort, links: Option<Rc<Links>>, router: &Router) -> Self {
         Self(Rc::new(Inner {
@@ -163,31 +167,31 @@ impl Store {
         }))
     }
 
-    /// The store for requests of who has this access.
+    /// Returns a client that acts with the permissions of `access`.
     #[must_use]
     pub(crate) const fn by<'a>(&'a self, access: &'a Access) -> By<'a> {
         By { store: self, access }
     }
 
-    /// Whether there are other nodes.
+    /// Returns true if this node is part of a cluster.
     #[must_use]
     pub(crate) fn has_peers(&self) -> bool {
         self.0.links.is_some()
     }
 
-    /// The groups of storage classes, with their shards.
+    /// Returns the storage-class groups and their shards.
     #[must_use]
     pub(crate) fn classes(&self) -> &[(GroupId, ShardId)] {
         &self.0.classes
     }
 
-    /// Shards that each of them has on this node.
+    /// Returns the number of shards per storage class on this node.
     #[must_use]
     pub(crate) fn class_shards_count(&self) -> u8 {
         GroupId::shards_count(self.0.classes.iter().map(|(group, _)| *group))
     }
 
-    #[expect(clippy::result_large_err, reason = "the refused op goes back whole, for another try without a copy")]
+    #[expect(clippy::result_large_err, reason = "the rejected op is returned by value, so that a retry needs no copy")]
     fn send(&self, shard: ShardId, op: Op) -> Result<Pending, Op> {
         match self.0.links.as_ref().and_then(|links| Some((links, links.asks.way(&op)?))) {
             Some((links, node)) => self.send_to(links, node, op),
@@ -195,7 +199,7 @@ impl Store {
         }
     }
 
-    /// Asks the node that leads.
+    /// Forwards a request to another node.
     #[expect(clippy::result_large_err, reason = "as above")]
     fn send_to(&self, links: &Links, node: ReplicaId, op: Op) -> Result<Pending, Op> {
         let token = self.0.places.borrow_mut().take();
@@ -210,13 +214,14 @@ impl Store {
         Ok(Pending { store: self.clone(), token, asked: Asked::Node, answered: false })
     }
 
-    /// Asks each of the other nodes, whoever leads. Those that are not there answer so.
+    /// Sends a request to every other node, leader or not. An unreachable node yields a failure reply. Returns `None`
+    /// if a peer queue is full.
     pub(crate) fn ask_others(&self, op: &Op) -> Option<Vec<Pending>> {
         let Some(links) = &self.0.links else { return Some(Vec::new()) };
         links.asks.lines().map(|(node, _)| self.send_to(links, node, op.clone()).ok()).collect()
     }
 
-    /// Takes what has come of a request to another node.
+    /// Handles the outcome of a forwarded request. An unknown outcome is resolved by the local shard.
     pub(crate) fn settle(&self, router: &Router, token: u64, outcome: Outcome) {
         let (origin, asked_us) = match outcome {
             Outcome::Answered(reply) => return self.answer(token, reply),
@@ -234,18 +239,18 @@ impl Store {
         ready.into_iter().for_each(Waker::wake);
     }
 
-    /// Tells a shard what another node has said.
+    /// Delivers a message from another node to a shard.
     ///
     /// # Errors
-    /// Gives it back when the shard has heard enough for now.
+    /// Returns the message if the shard's queue for peer messages is full.
     pub(crate) fn deliver(&self, shard: ShardId, from: ReplicaId, mail: Mail) -> Result<(), Mail> {
         self.0.port.borrow().deliver(shard, from, mail)
     }
 
-    /// Sends a request to a shard of this node, whoever leads; `through` is the node whose client asks, when it is another one.
+    /// Sends a request to a local shard, leader or not. `via_node` is the node that forwarded the request, if any.
     ///
     /// # Errors
-    /// When the lane is full.
+    /// Returns the request if the shard queue is full.
     #[expect(clippy::result_large_err, reason = "as above")]
     pub(crate) fn send_here(&self, through: Option<ReplicaId>, shard: ShardId, op: Op) -> Result<Pending, Op> {
         let asked = if matches!(op, Op::Follow(_)) { Asked::Follow(shard) } else { Asked::Shard };
@@ -267,7 +272,7 @@ impl Store {
         }
     }
 
-    /// The same, as soon as the lane has room.
+    /// Like `send_local`, but waits for space in the shard queue.
     pub(crate) async fn send_here_soon(&self, through: Option<ReplicaId>, shard: ShardId, mut op: Op) -> Pending {
         loop {
             match self.send_here(through, shard, op) {
@@ -278,7 +283,7 @@ impl Store {
         }
     }
 
-    /// A session id of this front that was never used.
+    /// Returns a session ID that this worker has never used.
     #[must_use]
     pub(crate) fn new_session(&self) -> SessionId {
         let number = self.0.sessions.get();
@@ -286,25 +291,25 @@ impl Store {
         SessionId { front: self.0.front, number }
     }
 
-    /// Tells whoever had a session that it is over.
+    /// Ends a session on the node or local shard that holds it.
     pub(crate) fn end_session(&self, shard: ShardId, session: SessionId) {
         if !self.0.links.as_ref().is_some_and(|links| links.asks.end_session(session)) {
             self.end_session_here(shard, session);
         }
     }
 
-    /// Tells a shard of this node.
+    /// Ends a session on a local shard.
     pub(crate) fn end_session_here(&self, shard: ShardId, session: SessionId) {
         self.send_unanswered(shard, Op::EndSession(session));
     }
 
-    /// Requests that may be sent to a shard before its lane is full.
+    /// Returns the number of free slots in the queue to a shard.
     #[must_use]
     pub(crate) fn places(&self, shard: ShardId) -> usize {
         self.0.port.borrow().places(shard)
     }
 
-    /// Wakes the caller when a full lane may have room again.
+    /// Registers the task to be woken when a full shard queue may have space again.
     pub(crate) fn wait_for_room(&self, cx: &Context<'_>) {
         self.0.room.borrow_mut().push(cx.waker().clone());
         self.wake_pump();
@@ -316,13 +321,13 @@ impl Store {
         self.0.port.borrow().is_throttled()
     }
 
-    /// Microseconds on the clock of all arrival times.
+    /// Returns the time in microseconds on the clock that arrival times use.
     #[must_use]
     pub(crate) fn now_us(&self) -> u64 {
         self.0.port.borrow().now_us()
     }
 
-    /// Carries requests and answers, for as long as it is polled.
+    /// Flushes requests and dispatches replies. Never returns.
     pub(crate) async fn pump(&self) {
         let mut ready = Vec::new();
         let mut asleep = false;
@@ -337,12 +342,13 @@ impl Store {
                 asleep = false;
             }
             if self.turn(&mut ready) > 1 {
-                // Whoever got an answer runs first and may ask again; then we look once more before we sleep. One alone wakes us again.
+                // Let the tasks that received replies run and send more requests, and poll again before sleeping. After
+                // a single reply this is unnecessary, because that task wakes the pump itself.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             if !self.0.room.borrow().is_empty() {
-                // A lane can be full of requests that are not answered, so time has to wake us, too.
+                // A queue can be full of requests that get no reply, so a timer must wake the waiters too.
                 if retry.is_elapsed() {
                     retry.as_mut().reset(tokio::time::Instant::now() + ROOM_RETRY);
                 }
@@ -359,7 +365,7 @@ impl Store {
         .await
     }
 
-    /// Sends what is queued, takes what was answered; returns how much that was.
+    /// Flushes queued requests and dispatches the available replies. Returns the number of replies.
     fn turn(&self, ready: &mut Vec<Waker>) -> usize {
         let count = {
             let mut port = self.0.port.borrow_mut();
@@ -381,7 +387,7 @@ impl Store {
 
     fn send_unanswered(&self, shard: ShardId, op: Op) {
         let sent = self.0.port.borrow_mut().send(shard, 0, 0, op);
-        assert!(sent.is_ok(), "ops that are not answered are never refused");
+        assert!(sent.is_ok(), "one-way ops are never rejected");
         self.wake_pump();
     }
 
@@ -396,11 +402,11 @@ impl Future for Pending {
     type Output = Reply;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
-        assert!(!self.answered, "a request is answered once");
+        assert!(!self.answered, "polled after completion");
         let polled = self.store.0.places.borrow_mut().poll(self.token, cx);
         self.answered = polled.is_ready();
         if let Poll::Ready(Reply::Failed(Failure::Corrupt(what))) = &polled {
-            tracing::error!("a read met damaged data: {what}");
+            tracing::error!(detail = %what, "read failed on corrupt data");
         }
         polled
     }
@@ -421,12 +427,12 @@ impl Drop for Pending {
     }
 }
 
-/// Stops: a shard answers each kind of request with its own kind of reply, or a failure.
+/// Panics on a reply of the wrong kind. A shard replies to each kind of request with the matching reply or a failure.
 pub(crate) fn unexpected(request: &str, reply: &Reply) -> ! {
-    panic!("{request} was answered with {reply:?}")
+    panic!("unexpected reply to {request}: {reply:?}")
 }
 
-/// The requests that wait. A token is the place's generation above its index.
+/// Slab of pending requests. A token has the slot's generation in its upper 32 bits and the index in its lower 32.
 #[derive(Default)]
 struct Places {
     places: Vec<Place>,
@@ -448,14 +454,14 @@ impl Places {
     fn take(&mut self) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.places.push(Place { generation: 0, state: State::Free });
-            u32::try_from(self.places.len() - 1).expect("the lanes bound how many wait")
+            u32::try_from(self.places.len() - 1).expect("the shard queues bound the pending requests")
         });
         let place = &mut self.places[index as usize];
         place.state = State::Waiting(None);
         u64::from(place.generation) << 32 | u64::from(index)
     }
 
-    /// The place of a token, unless its owner has left.
+    /// Returns the slot of a token, or `None` if its request was cancelled.
     fn of(&mut self, token: u64) -> Option<&mut Place> {
         let place = self.places.get_mut(usize::try_from(token & u64::from(u32::MAX)).ok()?)?;
         (u64::from(place.generation) == token >> 32).then_some(place)
@@ -465,12 +471,12 @@ impl Places {
         let place = self.of(token)?;
         match std::mem::replace(&mut place.state, State::Answered(reply)) {
             State::Waiting(waker) => waker,
-            State::Free | State::Answered(_) => panic!("a request that is open is waiting for its one answer"),
+            State::Free | State::Answered(_) => panic!("a pending request gets exactly one reply"),
         }
     }
 
     fn poll(&mut self, token: u64, cx: &Context<'_>) -> Poll<Reply> {
-        let place = self.of(token).expect("the owner is here");
+        let place = self.of(token).expect("the slot is still allocated");
         if let State::Waiting(waker) = &mut place.state {
             match waker {
                 Some(waker) => waker.clone_from(cx.waker()),
@@ -480,13 +486,13 @@ impl Places {
         }
         match self.leave(token) {
             Some(reply) => Poll::Ready(reply),
-            None => panic!("a place that is taken waits or is answered"),
+            None => panic!("an allocated slot is waiting or has a reply"),
         }
     }
 
-    /// Frees the place; returns the answer if it was there.
+    /// Frees a slot, and returns its reply if one has arrived.
     fn leave(&mut self, token: u64) -> Option<Reply> {
-        let place = self.of(token).expect("the owner is here");
+        let place = self.of(token).expect("the slot is still allocated");
         place.generation = place.generation.wrapping_add(1);
         let state = std::mem::replace(&mut place.state, State::Free);
         self.free.push(u32::try_from(token & u64::from(u32::MAX)).expect("masked"));
@@ -497,10 +503,10 @@ impl Places {
     }
 }
 
-/// What a client is told to wait when a lane is full.
+/// Retry delay that is sent to a client when a shard queue is full.
 const RETRY_AFTER_MS: u32 = 50;
-/// How long a request waits for a leader, and how often it looks.
+/// Time that a request waits for a leader, and the interval between its retries.
 pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 pub(crate) const ELECTION_LOOK: Duration = Duration::from_millis(20);
-/// How often a full lane is tried again when nothing is answered.
+/// Retry interval for a full shard queue when no replies arrive.
 const ROOM_RETRY: Duration = Duration::from_millis(2);

@@ -1,4 +1,5 @@
-//! The tier's part of the process: takes what shards ask of it, on threads of its own, and has the bucket do it.
+//! The tier service: runs the shards' tier jobs (uploads, reads, catalogs, compaction, deletion) against object
+//! storage, on dedicated threads.
 
 mod behind;
 mod check;
@@ -46,24 +47,26 @@ use crate::tier::store::Cutting;
 use crate::tier::turns::Turns;
 use crate::trouble::{Trouble, Way};
 
-/// By shard: the catalog that is being written, and its term. A part may come late, from a life that the shard of a class had before.
+/// The catalog upload in progress for each shard, with its term.
+///
+/// The term identifies late parts from an earlier incarnation of a storage-class shard.
 type Writers = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
-/// Ends its threads without waiting for a bucket that does not answer.
+/// A runtime that shuts down without waiting for requests to an unresponsive bucket.
 struct Threads(Option<Runtime>);
 
 impl Threads {
-    /// Each of them does `begin` first.
+    /// Starts the runtime. Each thread first calls `on_thread_start`.
     fn start(name: &str, begin: fn()) -> Result<Self, String> {
         let mut threads = Builder::new_multi_thread();
         let started = threads.worker_threads(THREADS).thread_name(name).on_thread_start(begin).enable_all().build();
         started
             .map(|runtime| Self(Some(runtime)))
-            .map_err(|error| format!("cannot start the threads of the tier: {error}"))
+            .map_err(|error| format!("cannot start the tier threads: {error}"))
     }
 
     const fn runtime(&self) -> &Runtime {
-        self.0.as_ref().expect("they end with this")
+        self.0.as_ref().expect("the runtime is taken only on drop")
     }
 }
 
@@ -73,7 +76,7 @@ impl Drop for Threads {
     }
 }
 
-/// A bucket that was looked at, and the threads that speak to it.
+/// The configured buckets with their checks, and the threads that access them.
 pub(crate) struct Tier {
     tier: Arc<BucketCheck>,
     express: Vec<Arc<BucketCheck>>,
@@ -86,7 +89,7 @@ impl Tier {
     /// Opens the configured buckets, if any, and starts their checks.
     ///
     /// Waits for the first probes only while a bucket responds. The checks continue in the background, and record the
-    /// tier's identity in `trouble`.
+    /// tier's identity in `health`.
     ///
     /// # Errors
     ///
@@ -96,14 +99,15 @@ impl Tier {
             trouble.set_place(String::new());
             return Ok(None);
         }
-        // The only one that this program has; another part of it may have said so before.
+        // This fails if the provider is already installed, which is harmless because the program has only one.
         let _ = default_provider().install_default();
         let refused = |why: String| format!("tier is `{}`: {why}", settings.tier);
         let bucket = Bucket::open(&settings.tier).map_err(refused)?;
         let express = open_express(&settings.tier_express)?;
         if express.iter().enumerate().any(|(at, zone)| express[..at].iter().any(|other| zone.is_same_as(other))) {
             return Err(format!(
-                "tier-express is `{}`, which names a bucket twice: it would count for two zones. Name three, or a single one",
+                "tier-express is `{}`, which lists a bucket twice, so it would count as two zones. List three \
+                 different buckets, or a single one",
                 settings.tier_express
             ));
         }
@@ -129,7 +133,7 @@ impl Tier {
                 Some(Err(Unfit::Unreachable(why))) => why,
                 None => format!("no response for {START_STALL_LIMIT:?}"),
             };
-            tracing::warn!(%bucket, %error, "the tier does not answer; starting without this bucket and retrying");
+            tracing::warn!(%bucket, %error, "tier bucket unreachable; starting without it and retrying");
         }
         Ok(Some(Self { tier, express, threads, sender, trouble: Arc::clone(trouble) }))
     }
@@ -146,17 +150,19 @@ impl Tier {
         let is_final = is_alone || !claim.has_predecessor();
         match claim.check(bucket).await {
             Err(Failure::Lost(why)) if is_final || claim.was_ours(bucket).await.unwrap_or(false) => return Err(why),
-            Err(Failure::Lost(why)) => tracing::warn!("the tier takes nothing yet: {why}"),
+            Err(Failure::Lost(why)) => tracing::warn!(reason = %why, "tier uploads are blocked until this cluster owns the tier"),
             Err(Failure::NotNow(why)) if claim.is_elsewhere(bucket).await.unwrap_or(false) => return Err(why),
             Ok(()) | Err(Failure::NotNow(_)) => {}
         }
         Ok(())
     }
 
-    /// Takes what shards ask of it, and keeps the journals of storage classes.
+    /// Starts the service, and returns the handles for the shards' tier jobs and for the storage-class journals.
     ///
     /// # Errors
-    /// When it belongs to somebody else, and `is_alone` or that one has taken it over: in a cluster another node may be about to do that.
+    ///
+    /// If the tier has another owner, and either this node is standalone or that owner took the tier over from this
+    /// cluster. Otherwise another node of the cluster may still be about to take it over.
     pub(crate) fn desk(
         self,
         settings: &Settings,
@@ -230,23 +236,23 @@ impl Tier {
     }
 }
 
-/// What all jobs share.
+/// The state that all tier jobs share.
 struct Room {
     shelf: Arc<Shelf>,
     journals: BTreeMap<GroupId, Arc<Place>>,
-    /// Where what is written through goes.
+    /// The destination of write-through uploads for the Native and Standard classes.
     standard: Zones,
     express: Zones,
     packing: Packing,
     claim: Claim,
     trouble: Arc<Trouble>,
     strays_age: Duration,
-    /// For so long notes stay: by then the metadata has a later catalog.
+    /// Minimum age at which a group's notes may be deleted. By then the metadata group has written a later catalog.
     notes_age: Duration,
-    /// For reads, by their size.
+    /// Bounds the memory of concurrent reads, with one permit for each MiB.
     readers: Semaphore,
     sender: Sender,
-    /// For chunks on their way there, which are large.
+    /// Limits the number of concurrent chunk uploads, which are large.
     stores: Turns,
     cutting: Cutting,
     writers: Writers,
@@ -254,10 +260,10 @@ struct Room {
 }
 
 impl Room {
-    /// Stores something, if the tier is ours.
+    /// Runs an upload if this server owns the tier, and records the result in the tier's health.
     async fn storing<T>(&self, store: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         if self.trouble.is_elsewhere() {
-            return Err(Failure::NotNow("other nodes of the cluster have another tier".to_owned()));
+            return Err(Failure::NotNow("other nodes of the cluster use a different tier bucket".to_owned()));
         }
         let stored = self.claim.storing(self.shelf.bucket(), store).await;
         self.trouble.note(Way::In, &stored);
@@ -265,7 +271,7 @@ impl Room {
     }
 
     async fn merge(self: Arc<Self>, merge: Merge, order: TierOrder) {
-        // What cannot be read of the tier keeps nobody from storing.
+        // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
         let merged = self.claim.storing(self.shelf.bucket(), self.make_one(merge, &order)).await;
         order.done(TierDone::Merged(merged.map_err(|failure| failure.to_string())));
     }
@@ -278,7 +284,7 @@ impl Room {
         }
         let compression = self.packing.compression;
         let made = aside(move || merge.perform(compression, objects)).await;
-        let (chunk, object) = made.ok_or_else(|| Failure::NotNow("no thread".to_owned()))?.map_err(Failure::Lost)?;
+        let (chunk, object) = made.ok_or_else(|| Failure::NotNow("the chunk merge thread failed".to_owned()))?.map_err(Failure::Lost)?;
         self.stores.take(self.sender.create(name(group, id), object.into(), order.throttle.clone())).await?;
         Ok(chunk)
     }
@@ -288,18 +294,18 @@ impl Room {
             let _turn = self.readers.acquire_many(1 + (wanted.bytes_max >> 20)).await;
             self.shelf.read(wanted, Proved::of).await
         };
-        // Who waits for what another one reads begins to read it when that one has given up.
-        let late = || Err(Failure::NotNow("the tier does not answer in time".to_owned()));
+        // A read that waits for another reader's download starts its own download if that one is abandoned.
+        let late = || Err(Failure::NotNow("the tier read timed out".to_owned()));
         let mut read = self.shelf.progress().timeout(READ_STALL_LIMIT, reading).await.unwrap_or_else(late);
-        // What is not in a place that is not the tier may well be in the tier.
+        // If this bucket is not the real tier, as with an unmounted directory, a missing object is not lost.
         if let Err(Failure::Lost(why)) = &read
             && self.claim.is_elsewhere(self.shelf.bucket()).await.unwrap_or(true)
         {
-            read = Err(Failure::NotNow(format!("the tier is away: {why}")));
+            read = Err(Failure::NotNow(format!("the tier is unavailable: {why}")));
         }
         self.trouble.note(Way::Out, &read);
         if let Err(failure) = &read {
-            tracing::info!("a read of the tier failed: {failure}");
+            tracing::info!(error = %failure, "tier read failed");
         }
         order.done(TierDone::Read(id, read));
     }
@@ -314,7 +320,7 @@ impl Room {
         let mut listed = self.shelf.bucket().chunks(group, self.strays_age).await;
         if let Ok(chunks) = &mut listed {
             for zone in self.express.buckets() {
-                // What one has that is away is found the next time.
+                // The chunks of an unreachable zone are found by a later listing.
                 chunks.extend(zone.chunks(group, self.strays_age).await.unwrap_or_default());
             }
             chunks.sort_unstable();
@@ -331,12 +337,12 @@ impl Room {
         let is_there = is_last && written.is_ok();
         order.done(TierDone::Written(written.map_err(|failure| failure.to_string())));
         if is_there {
-            // What is not deleted now, the next one finds again.
+            // If this fails, the clean-up after the next catalog deletes the objects.
             let _ = self.claim.storing(self.shelf.bucket(), self.tidy(group, index, term)).await;
         }
     }
 
-    /// Writes the next part of a catalog. The last one ends it.
+    /// Uploads the next part of a catalog. The last part completes the upload.
     async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<(), Failure> {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
         let bucket = self.shelf.bucket();
@@ -344,7 +350,7 @@ impl Room {
         let mut writer = match begun.filter(|(of, _)| !is_first && *of == term) {
             Some((_, writer)) => writer,
             None if is_first => bucket.write_catalog(group, index, term),
-            None => return Err(Failure::NotNow("the beginning of a catalog is lost".to_owned())),
+            None => return Err(Failure::NotNow("the earlier parts of the catalog upload are missing".to_owned())),
         };
         let put = writer.put(bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
         put.map_err(|error| Failure::NotNow(error.to_string()))?;
@@ -358,11 +364,13 @@ impl Room {
             .map_err(|error| Failure::NotNow(error.to_string()))
     }
 
-    /// Keeps only the newest catalogs of a group, and of its notes those that the newest does not have. Others stay for a while as well: the basins that
-    /// they name are in the catalog of the metadata, which may be older.
+    /// Deletes a group's superseded catalogs, and the notes that the newest catalog covers.
+    ///
+    /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
+    /// yet.
     async fn tidy(&self, group: GroupId, index: u64, term: u64) -> Result<(), Failure> {
         for bucket in self.buckets() {
-            // One zone may be away.
+            // Skip a zone that is unreachable.
             let Ok((catalogs, notes)) = bucket.catalogs(group).await else { continue };
             let was_restored = catalogs.iter().chain(&notes).any(|old| restores_between(old.term, term) > 0);
             let confirmed_term = if was_restored { self.shelf.bucket().confirmed_term(group).await? } else { 0 };
@@ -374,7 +382,7 @@ impl Room {
             let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
             let delete = |name: String| {
                 let bucket = bucket.clone();
-                // One that may not be deleted is in nobody's way.
+                // Ignore a failed deletion, because a leftover object is harmless.
                 async move { bucket.delete(&name).await.or(Ok(())) }
             };
             for_each(old, PARTS, delete).await.map_err(Failure::NotNow)?;
@@ -394,7 +402,7 @@ impl Room {
         }
         let written = written.map_err(|failure| failure.to_string());
         if let Err(why) = &written {
-            tracing::info!("what was to be written through to the tier comes later: {why}");
+            tracing::info!(error = %why, "write-through to the tier failed; retrying");
         }
         order.done(TierDone::WrittenThrough(group, id, written));
     }
@@ -407,14 +415,14 @@ impl Room {
         zones.create(&job.perform(self.packing.compression).map_err(Failure::Lost)?).await
     }
 
-    /// Deletes objects, but for those who may be reading them. What stays is found as a stray.
+    /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
     async fn delete(self: Arc<Self>, group: GroupId, chunks: Vec<ChunkId>) {
         tokio::time::sleep(DELETE_PAUSE).await;
         let bucket = self.shelf.bucket();
         if let Err(failure) = self.claim.check(bucket).await {
-            return tracing::info!("objects of the tier are not deleted: {failure}");
+            return tracing::info!(error = %failure, "skipped deleting tier objects: ownership check failed");
         }
-        // One zone may hang: the others need not wait for it.
+        // Delete in all buckets concurrently, so that a hanging zone does not block the others.
         let delete = |bucket: Bucket| {
             let chunks = chunks.clone();
             async move {
@@ -433,35 +441,37 @@ impl Room {
     }
 }
 
-/// What is kept of the tier on disk, in a file without a name.
+/// Returns the disk cache for tier reads, if configured. It is backed by an unlinked file.
 fn disk_cache(settings: &Settings) -> Option<DiskCache> {
     let (path, bytes) = (settings.data.join("tier-cache.tmp"), settings.tier_disk_cache_bytes_max.0);
     let open = move || {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
         fs::remove_file(&path)?;
-        // All of it at once: it takes nothing later that the log may need.
+        // Preallocate the file, so that the cache cannot later take space that the log needs.
         fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
         Ok(file)
     };
     (bytes > 0).then(|| DiskCache::new(bytes, open))
 }
 
-/// The buckets of the class Express, as a setting names them.
+/// Opens the Express buckets in a comma-separated list of URLs.
 ///
 /// # Errors
-/// What is wrong with the setting.
+///
+/// A message for the operator, if the number of URLs or one of the URLs is invalid.
 pub(crate) fn open_express(urls: &str) -> Result<Vec<Bucket>, String> {
     let urls: Vec<_> = urls.split(',').map(str::trim).filter(|url| !url.is_empty()).collect();
     if !matches!(urls.len(), 0 | 1 | 3) {
         return Err(format!(
-            "tier-express names {} buckets, and may name one, or one in each of three zones",
+            "tier-express lists {} buckets, but must list either one, or three in different zones",
             urls.len()
         ));
     }
-    urls.into_iter().map(|url| Bucket::open(url).map_err(|why| format!("tier-express names `{url}`: {why}"))).collect()
+    urls.into_iter().map(|url| Bucket::open(url).map_err(|why| format!("invalid bucket `{url}` in tier-express: {why}"))).collect()
 }
 
-/// Memory that a tier takes at most: what is kept of it, and where on disk, what is read, and a chunk that each shard has under way.
+/// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads in progress, and each
+/// shard's chunks in progress.
 pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     if settings.tier.is_empty() {
         return 0;
@@ -478,23 +488,24 @@ pub(crate) fn bytes_max(settings: &Settings, shards: u16) -> u64 {
         + classes * FETCH_BYTES_MAX
 }
 
-/// They wait for the bucket most of the time, and otherwise compare and copy.
+/// Threads per tier runtime. They mostly wait for the bucket, and otherwise only compare and copy data.
 const THREADS: usize = 2;
-/// What reads of the tier take at a time, over all shards: their frames, and a page. More of them wait.
+/// Memory for tier reads in progress across all shards, in MiB: their frames and one page each. Further reads wait.
 const READS_MIB_MAX: usize = 128;
 /// All waiting reads fail when no download has made progress for this long. A single download has 10 s.
 const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
 /// Start-up continues without a bucket that has not responded for this long.
 const START_STALL_LIMIT: Duration = Duration::from_secs(5);
-/// Chunks on their way there at a time, over all shards.
+/// Maximum number of concurrent chunk uploads across all shards.
 const STORES_MAX: usize = 32;
-/// To write a large catalog takes some minutes.
+/// Allows for a large catalog, which takes several minutes to write.
 const NOTES_AGE_MIN: Duration = Duration::from_secs(600);
-/// What a shard takes beside the chunks that it makes of its log: one that is made of others and those, and what is written through.
+/// A shard's memory in addition to the chunks built from its log: a merged chunk with its inputs, and write-through
+/// data.
 const OTHER_CHUNKS_BYTES: u64 = (64 + 64) << 20;
-/// Streams of a chunk that are told at once.
+/// Maximum number of a chunk's streams in one reply.
 const LOOKED_MAX: usize = 4096;
-/// Before an object is deleted that nobody needs: by then whoever had begun to read it has ended.
+/// Delay before an unreferenced object is deleted. By then, all reads that had started on it have ended.
 const DELETE_PAUSE: Duration = Duration::from_secs(60);
-/// When so many objects could not be deleted, the rest is left for later: they are found as strays.
+/// Number of failed deletions after which the remaining objects are left to be found as orphans.
 const FAILURES_MAX: usize = 8;

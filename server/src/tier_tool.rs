@@ -1,4 +1,5 @@
-//! `millrace tier`: what is in a tier, whether it is sound, what nobody needs, and what it costs; and a new journal for a storage class.
+//! `millrace tier`: lists and verifies a tier, shows its orphaned objects, estimates its cost, rebuilds a storage-class
+//! journal, and confirms a restore.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read};
@@ -20,32 +21,36 @@ use crate::tier::contents::{GroupListing, WHOLE, classes, for_each, journals, pr
 use crate::tier::open_express;
 use crate::tier::rebuild::rebuild;
 
-/// The flags of `tier`.
+/// Arguments of `millrace tier`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TierArgs {
     #[command(subcommand)]
-    what: What,
+    command: What,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum What {
-    /// Lists what each group has there
+    /// List the objects, size and age of each group's data
     Ls(Of),
-    /// Reads everything and proves it. Takes as long as reading it takes, and costs as much
+    /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
     Verify(Of),
-    /// Shows objects that nobody needs. Servers delete them by themselves
+    /// List orphaned objects, which running servers delete automatically
     Gc(GcArgs),
-    /// Estimates what a day costs, from what is there and the /metrics of all nodes: `curl …/metrics | millrace tier cost URL`
+    /// Estimate the daily cost from the stored objects and the metrics of all nodes on stdin
+    ///
+    /// Example: `curl -s SERVER/metrics | millrace tier cost URL`. The default prices are those of S3 Standard in
+    /// us-east-1, in US dollars.
     Cost(CostArgs),
-    /// Gives a storage class whose journal is lost a new one, of what the tier has. Its last seconds are LOST. Stop all servers first
+    /// Rebuild the lost or corrupt journal of a storage class from the tier. The last seconds of its records are LOST.
+    /// Stop all servers first
     Rebuild(RebuildArgs),
-    /// Allows a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
+    /// Allow a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
     ConfirmRestore(Of),
 }
 
 #[derive(Debug, clap::Args)]
 struct Of {
-    /// The tier, as `serve --tier` has it
+    /// URL of the tier, as given to `millrace serve --tier`
     #[arg(value_name = "URL")]
     url: String,
 }
@@ -53,8 +58,8 @@ struct Of {
 #[derive(Debug, clap::Args)]
 struct GcArgs {
     #[command(flatten)]
-    of: Of,
-    /// Needed: nothing is deleted from here, since only the servers know what is on its way
+    tier_url: Of,
+    /// Only list the objects. Required, because only the servers know which uploads are still in progress
     #[arg(long, required = true)]
     dry_run: bool,
 }
@@ -62,17 +67,20 @@ struct GcArgs {
 #[derive(Debug, clap::Args)]
 struct RebuildArgs {
     #[command(flatten)]
-    of: Of,
-    /// Which: standard or express; with `--class-shards` each is rebuilt by itself, the others as standard-1, standard-2 and so on
-    #[arg(long, value_name = "NAME", value_parser = |name: &str| GroupId::named(name).ok_or("no class or shard of one is called so"))]
+    tier_url: Of,
+    /// Storage class to rebuild: standard or express. With --class-shards above 1, rebuild each further shard
+    /// separately as standard-1, standard-2 and so on
+    #[arg(long, value_name = "NAME", value_parser = |name: &str| GroupId::named(name).ok_or("expected standard, express, or a shard name such as standard-1"))]
     class: GroupId,
-    /// The buckets that Express has from now on, as `serve --tier-express` has them
+    /// Comma-separated URLs of the Express buckets to use from now on, as given to `millrace serve --tier-express`
     #[arg(long, value_name = "URLS", default_value = "")]
     express: String,
-    /// Numbers that each stream leaves out behind its records, as with `millrace restore`
+    /// Number of sequence numbers that each stream skips after its restored records, to avoid reusing numbers that
+    /// clients have seen
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
     skip_seq_nums: u32,
-    /// Needed: whatever the journal has and the tier has not is lost, though the journal be whole
+    /// Confirm that all records that are in the journal but not yet in the tier will be lost, even if the journal is
+    /// intact. Required
     #[arg(long, required = true)]
     accept_data_loss: bool,
 }
@@ -80,36 +88,36 @@ struct RebuildArgs {
 #[derive(Debug, clap::Args)]
 struct CostArgs {
     #[command(flatten)]
-    of: Of,
-    /// Price of a GiB for a month. The prices are those of S3 Standard in us-east-1, in dollars
+    tier_url: Of,
+    /// Storage price per GiB and month, in US dollars
     #[arg(long, default_value_t = 0.023)]
     gib_month: f64,
-    /// Price of a thousand requests that create or list objects
+    /// Price of 1,000 requests that create or list objects, in US dollars
     #[arg(long, default_value_t = 0.005)]
     thousand_writes: f64,
-    /// Price of a thousand requests that read
+    /// Price of 1,000 requests that read objects, in US dollars
     #[arg(long, default_value_t = 0.0004)]
     thousand_reads: f64,
 }
 
-/// Does it.
+/// Runs a `millrace tier` subcommand.
 #[must_use]
 pub(crate) fn tier(args: &TierArgs) -> ExitCode {
-    let (What::Ls(of)
-    | What::Verify(of)
-    | What::ConfirmRestore(of)
-    | What::Gc(GcArgs { of, .. })
-    | What::Cost(CostArgs { of, .. })
-    | What::Rebuild(RebuildArgs { of, .. })) = &args.what;
-    let (bucket, runtime) = match open(&of.url) {
+    let (What::Ls(tier_url)
+    | What::Verify(tier_url)
+    | What::ConfirmRestore(tier_url)
+    | What::Gc(GcArgs { tier_url, .. })
+    | What::Cost(CostArgs { tier_url, .. })
+    | What::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
+    let (bucket, runtime) = match open(&tier_url.url) {
         Ok(opened) => opened,
         Err(status) => return status,
     };
     let done = runtime.block_on(async {
         if bucket.groups().await.map_err(told)?.is_empty() {
-            return Err("nothing was stored here: say it as `serve --tier` has it".to_owned());
+            return Err("this tier is empty. Pass the same URL as `millrace serve --tier`".to_owned());
         }
-        match &args.what {
+        match &args.command {
             What::Ls(_) => list(&bucket).await,
             What::Verify(_) => verify(&bucket).await,
             What::ConfirmRestore(_) => confirm_restore(&bucket).await,
@@ -126,14 +134,15 @@ pub(crate) fn tier(args: &TierArgs) -> ExitCode {
     }
 }
 
-/// Opens a tier that no server of this process uses, with threads to speak to it.
+/// Opens a tier for a command-line tool, with a runtime for its requests.
 ///
 /// # Errors
-/// When that cannot be: the reason is told, and the process ends with this status.
+///
+/// Prints the reason, and returns the status with which the process should exit.
 pub(crate) fn open(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     let _ = default_provider().install_default();
     if let Some(dir) = Bucket::directory(url).filter(|dir| !dir.is_dir()) {
-        return Err(refuse(EXIT_SETTINGS, &format!("there is no directory {}", dir.display())));
+        return Err(refuse(EXIT_SETTINGS, &format!("tier directory {} does not exist", dir.display())));
     }
     let bucket = Bucket::open(url).map_err(|why| refuse(EXIT_SETTINGS, &why))?;
     let runtime = Builder::new_multi_thread().enable_all().build();
@@ -143,9 +152,9 @@ pub(crate) fn open(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
 
 async fn list(bucket: &Bucket) -> Result<(), String> {
     if let Some((_, owner)) = bucket.owner().await.map_err(told)? {
-        println!("it belongs to {owner}");
+        println!("owner: {owner}");
     }
-    println!("{:>8} {:>8} {:>12} {:>22} {:>10}", "group", "objects", "bytes", "records from … ago", "catalog");
+    println!("{:>8} {:>8} {:>12} {:>22} {:>11}", "group", "objects", "bytes", "record age", "catalog age");
     let (mut count, mut bytes) = (0, 0);
     for id in bucket.groups().await.map_err(told)? {
         let group = GroupListing::read(bucket, id).await?;
@@ -155,7 +164,7 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
         let last = listed.iter().map(|chunk| chunk.arrived_s.1).max();
         let span = first.zip(last).map(|(first, last)| format!("{} to {}", since(first), since(last)));
         println!(
-            "{:>8} {:>8} {:>12} {:>22} {:>10}",
+            "{:>8} {:>8} {:>12} {:>22} {:>11}",
             id.class_name().map_or_else(|| id.0.to_string(), str::to_owned),
             objects.len(),
             mib(group_bytes),
@@ -168,7 +177,7 @@ async fn list(bucket: &Bucket) -> Result<(), String> {
     let journals = journals(bucket).await?;
     if !journals.is_empty() {
         let bytes = journals.iter().map(|(_, bytes)| bytes).sum();
-        println!("and {} of the journals of storage classes, {}", journals.len(), mib(bytes));
+        println!("{} storage-class journal objects, {}", journals.len(), mib(bytes));
     }
     Ok(())
 }
@@ -182,7 +191,7 @@ async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
             let bucket = Arc::clone(bucket);
             async move {
                 match prove(&bucket, id, chunk).await {
-                    // A server that runs deletes what nobody needs any more.
+                    // A running server may have deleted the chunk because it is no longer needed.
                     Err(Failure::Lost(_)) if is_gone(&bucket, id, chunk).await => Ok(0),
                     proved => proved.map(|()| 1),
                 }
@@ -191,8 +200,8 @@ async fn verify(bucket: &Arc<Bucket>) -> Result<(), String> {
         let (whole, damaged) = for_each(group.objects, WHOLE, read).await?;
         (count, lost) = (count + whole.iter().sum::<usize>(), lost + damaged);
     }
-    println!("{count} objects are whole");
-    if lost == 0 { Ok(()) } else { Err(format!("{lost} are damaged or missing")) }
+    println!("{count} objects verified");
+    if lost == 0 { Ok(()) } else { Err(format!("{lost} objects are corrupt or missing")) }
 }
 
 /// Returns the groups that must have a catalog: all that any catalog counts, and the shards of storage classes.
@@ -209,7 +218,7 @@ async fn expected_groups(bucket: &Bucket) -> Result<BTreeSet<GroupId>, String> {
     Ok(groups)
 }
 
-/// Whether a chunk is not there, and in no list.
+/// Returns whether a chunk is neither in the bucket nor in the group's catalog.
 async fn is_gone(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
     GroupListing::read(bucket, group).await.is_ok_and(|now| {
         !now.listed().iter().any(|chunk| chunk.id == id) && !now.objects.iter().any(|(there, _)| *there == id)
@@ -234,7 +243,8 @@ async fn show_garbage(bucket: &Bucket) -> Result<(), String> {
             }
         }
     }
-    println!("{count} objects are older than a day and in no list. A server deletes them within an hour of its start");
+    println!("{count} orphaned objects are older than a day and in no catalog. A server deletes them within an hour of \
+     its start");
     if held_count > 0 {
         println!("{held_count} objects predate a restore and are kept until `millrace tier confirm-restore` is run");
     }
@@ -262,7 +272,7 @@ async fn estimate(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
     let mut metrics = String::new();
     if std::io::stdin().is_terminal() {
         return Err(
-            "the metrics of the servers are missing: `curl -s SERVER/metrics | millrace tier cost URL`".to_owned()
+            "no metrics on stdin. Run `curl -s SERVER/metrics | millrace tier cost URL`".to_owned()
         );
     }
     std::io::stdin().read_to_string(&mut metrics).map_err(|error| error.to_string())?;
@@ -272,28 +282,24 @@ async fn estimate(bucket: &Bucket, prices: &CostArgs) -> Result<(), String> {
     }
     let now_s = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let (writes, reads) =
-        requests_a_day(&metrics, now_s).ok_or("there are no metrics of a server with a tier in what was given")?;
+        requests_a_day(&metrics, now_s).ok_or("the input contains no metrics of a server with a tier")?;
     let gib = bytes as f64 / f64::from(1 << 30);
     let costs =
         [gib * prices.gib_month / 30., writes / 1000. * prices.thousand_writes, reads / 1000. * prices.thousand_reads];
-    println!("{gib:.1} GiB are there:            {:.4} a day", costs[0]);
-    println!("{writes:.0} creates and lists a day: {:.4}", costs[1]);
-    println!("{reads:.0} reads a day:              {:.4}", costs[2]);
-    println!(
-        "together                      {:.4} a day, {:.2} a month",
-        costs.iter().sum::<f64>(),
-        30. * costs.iter().sum::<f64>()
-    );
+    println!("storage: {:.4} per day for {gib:.1} GiB", costs[0]);
+    println!("writes:  {:.4} per day for {writes:.0} create and list requests", costs[1]);
+    println!("reads:   {:.4} per day for {reads:.0} read requests", costs[2]);
+    println!("total:   {:.4} per day, {:.2} per month", costs.iter().sum::<f64>(), 30. * costs.iter().sum::<f64>());
     Ok(())
 }
 
-/// Requests that create or list, and that read, of all servers whose metrics these are, as many as they would make in a day.
+/// Extrapolates the write (create or list) and read requests per day from the concatenated metrics of all servers.
 fn requests_a_day(metrics: &str, now_s: f64) -> Option<(f64, f64)> {
     let (mut up_s, mut a_day) = (None, None);
     for line in metrics.lines() {
         let Some((name, value)) = line.rsplit_once(' ') else { continue };
         let Ok(value) = value.parse::<f64>() else { continue };
-        // Each server says first since when it runs.
+        // Each server's page has its start time before its request counters.
         if name == "process_start_time_seconds" {
             up_s = Some((now_s - value).max(1.));
         }
@@ -324,7 +330,7 @@ fn short(age: Duration) -> String {
     }
 }
 
-/// As long as servers let such an object be, unless told otherwise.
+/// The default of `--tier-orphan-age-secs`.
 const STRAY: Duration = Duration::from_secs(86_400);
 const DAY_S: f64 = 86_400.;
 

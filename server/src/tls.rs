@@ -1,6 +1,6 @@
-//! TLS on the server's port: certificates from files, read again when they change; or one that the server signs itself.
+//! TLS for the client port, with certificate files that are reloaded on change or with a self-signed certificate.
 //!
-//! With TLS in force the port speaks nothing else.
+//! With TLS enabled, the port accepts no plaintext.
 
 use std::fs;
 use std::io::Write as _;
@@ -17,15 +17,15 @@ use tokio_rustls::rustls::{CipherSuite, ServerConfig};
 use crate::certificates::{Certificates, Contents, Files, Renewed, named, roots};
 use crate::settings::Settings;
 
-/// What every new connection is accepted with.
+/// The TLS configuration for new client connections.
 #[derive(Clone)]
 pub(crate) struct Tls(Arc<Certificates<ServerConfig>>);
 
 impl Tls {
-    /// The certificates that the settings name; nothing when they name none.
+    /// Loads the certificate files from the settings. Returns `None` if none are configured.
     ///
     /// # Errors
-    /// When a file cannot be read or is not what it should be. The text is for the operator.
+    /// Fails if a file is unreadable or invalid.
     pub(crate) fn load(settings: &Settings) -> Result<Option<Self>, String> {
         let ca = named(&settings.tls_client_ca);
         let Some(cert) = named(&settings.tls_cert) else {
@@ -34,31 +34,31 @@ impl Tls {
         Self::of(Files { setting: "tls-cert", cert, key: settings.tls_key.clone(), ca }).map(Some)
     }
 
-    /// The certificate that the server signs itself, if the settings ask for one; made in the data directory, which must be
-    /// there.
+    /// Loads the self-signed certificate if `tls-self-signed` is set, and generates it on first use. The data directory
+    /// must exist.
     ///
     /// # Errors
-    /// When it cannot be made, or read. The text is for the operator.
+    /// Fails if the certificate cannot be generated or read.
     pub(crate) fn sign_self(settings: &Settings) -> Result<Option<Self>, String> {
         if !settings.tls_self {
             return Ok(None);
         }
         let (cert, key) = self_signed(settings)?;
-        Self::of(Files { setting: "tls-self", cert, key, ca: named(&settings.tls_client_ca) }).map(Some)
+        Self::of(Files { setting: "tls-self-signed", cert, key, ca: named(&settings.tls_client_ca) }).map(Some)
     }
 
-    /// Returns the acceptor for the startup server if `tls-self` is set.
+    /// Returns the acceptor for the startup server if `tls-self-signed` is set.
     ///
     /// On the first start there is no data directory to store a certificate in yet, so a temporary one is used.
     ///
     /// # Errors
-    /// If the certificate cannot be read or generated. The text is for the operator.
+    /// Fails if the certificate cannot be read or generated.
     pub(crate) fn self_signed_for_startup(settings: &Settings) -> Result<Option<TlsAcceptor>, String> {
         if !settings.tls_self {
             return Ok(None);
         }
         let (cert, key) = self_signed_paths(settings);
-        let files = Files { setting: "tls-self", cert, key, ca: named(&settings.tls_client_ca) };
+        let files = Files { setting: "tls-self-signed", cert, key, ca: named(&settings.tls_client_ca) };
         if files.cert.exists() && files.key.exists() {
             return Ok(Some(Self::of(files)?.acceptor()));
         }
@@ -75,24 +75,24 @@ impl Tls {
         Certificates::read(files, config).map(Self)
     }
 
-    /// For the next connection.
+    /// Returns an acceptor with the active certificate.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(self.0.in_force())
     }
 
-    /// The file that a client must trust.
+    /// Returns the path of the certificate that a client must trust.
     pub(crate) fn cert_path(&self) -> &Path {
         &self.0.files().cert
     }
 
-    /// To be watched.
+    /// Returns the certificates for the certificate watcher.
     pub(crate) fn certificates(&self) -> Arc<dyn Renewed> {
         self.0.clone()
     }
 }
 
-/// What ring offers, AES-128-GCM first: no attack on it is known that AES-256 would stop, and it takes 10 rounds a block
-/// instead of 14.
+/// Returns ring's cipher suites with AES-128-GCM first. No known attack on it would be stopped by AES-256, and it needs
+/// 10 rounds per block instead of 14.
 fn provider() -> CryptoProvider {
     let mut provider = ring::default_provider();
     let is_fast = |suite: CipherSuite| {
@@ -103,7 +103,7 @@ fn provider() -> CryptoProvider {
                 | CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
         )
     };
-    // A stable sort: TLS 1.3 stays before 1.2 among equals.
+    // The sort is stable, so TLS 1.3 suites stay ahead of their TLS 1.2 equivalents.
     provider.cipher_suites.sort_by_key(|offered| !is_fast(offered.suite()));
     provider
 }
@@ -126,7 +126,8 @@ fn config(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Ser
     Ok(config)
 }
 
-/// The server's own certificate; made when there is none yet, so that clients may keep their trust over restarts.
+/// Returns the paths of the self-signed certificate and key. Generates them only if they are missing, so that clients
+/// can keep trusting the certificate across restarts.
 fn self_signed(settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
     let (cert, key) = self_signed_paths(settings);
     if cert.exists() && key.exists() {
@@ -149,10 +150,10 @@ fn generate(settings: &Settings) -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, 
     if !address.is_unspecified() && !address.is_loopback() {
         names.push(address.to_string());
     }
-    rcgen::generate_simple_self_signed(names).map_err(|e| format!("cannot make a certificate: {e}"))
+    rcgen::generate_simple_self_signed(names).map_err(|e| format!("cannot generate a self-signed certificate: {e}"))
 }
 
-/// Only this user may read it.
+/// Writes and syncs a file that only its owner can read.
 fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;

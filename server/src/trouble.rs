@@ -1,5 +1,7 @@
-//! Whether the tier takes and gives what it should: `/health` and `millrace cluster status` say so as long as it does not. Anybody may ask there, so
-//! why is in the server's log alone.
+//! The health of the tier, as reported by `/health` and `millrace cluster status`.
+//!
+//! Both reports are available without authentication, so they name only the condition. The underlying error is in the
+//! server log.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -7,34 +9,34 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// What is done with a tier.
+/// The kind of a tier operation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Way {
-    /// Something is stored there.
+    /// An upload.
     In,
-    /// Something is read.
+    /// A read.
     Out,
 }
 
-/// What is wrong with the tier, if anything is.
+/// The tier's current failures and the identity of its bucket.
 #[derive(Debug, Default)]
 pub(crate) struct Trouble {
-    /// When each way failed last, if nothing has come through since.
+    /// Time of the last failure of each kind of operation, unless one has succeeded since.
     failed: Mutex<[Option<Instant>; 2]>,
-    /// The name of the place, if it is known; empty when there is no tier.
+    /// The identity of the bucket, once known. Empty if there is no tier.
     place: OnceLock<String>,
     is_place_confirmed: watch::Sender<bool>,
     has_rejected_bucket: AtomicBool,
-    /// Other nodes of the cluster have another one, or none.
+    /// Set while another node of the cluster has a different tier, or none.
     difference: Mutex<Option<Difference>>,
 }
 
-/// How the tiers of two nodes differ.
+/// A mismatch between the tiers of two nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// For people.
+    /// A description for the operator.
     pub(crate) text: String,
-    /// What one of them stores the other does not find.
+    /// True if the nodes use different buckets. False if one of them has no tier.
     pub(crate) are_two_places: bool,
 }
 
@@ -44,7 +46,7 @@ impl Trouble {
         self.place.get_or_init(|| place);
     }
 
-    /// The name of the place, if it is known.
+    /// Returns the identity of the tier bucket, if it is known.
     pub(crate) fn place(&self) -> Option<String> {
         self.place.get().cloned()
     }
@@ -64,7 +66,7 @@ impl Trouble {
         self.has_rejected_bucket.store(true, Ordering::Relaxed);
     }
 
-    /// Notes whether other nodes have another tier; true when that is new.
+    /// Records the result of comparing the nodes' tiers. Returns true if the result has changed.
     pub(crate) fn differs(&self, found: Option<Difference>) -> bool {
         let mut difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *difference != found;
@@ -72,37 +74,37 @@ impl Trouble {
         is_new
     }
 
-    /// Whether others would not find what is stored.
+    /// Returns whether another node uses a different bucket, and so could not read this node's uploads.
     pub(crate) fn is_elsewhere(&self) -> bool {
         let difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner);
         difference.as_ref().is_some_and(|difference| difference.are_two_places)
     }
 
-    /// Notes how it went.
+    /// Records the result of a tier operation.
     pub(crate) fn note<T, E>(&self, way: Way, result: &Result<T, E>) {
         let failed = result.is_err().then(Instant::now);
         self.failed.lock().unwrap_or_else(PoisonError::into_inner)[way as usize] = failed;
     }
 
-    /// Whether the last thing that was stored has come there.
+    /// Returns false if the latest upload failed.
     pub(crate) fn takes(&self) -> bool {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner)[Way::In as usize].is_none()
     }
 
-    /// A line for each way that is blocked. What failed a while ago and was not tried since counts no more.
+    /// Returns the tier's health conditions. A failure expires if the operation is not attempted again for a while.
     pub(crate) fn lines(&self) -> impl Iterator<Item = String> + use<> {
         let failed = *self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         let difference = self.difference.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let blocked = failed.into_iter().zip(["takes nothing", "does not give what is read"]);
+        let blocked = failed.into_iter().zip(["uploads", "reads"]);
         let blocked = blocked.filter(|(at, _)| at.is_some_and(|at| at.elapsed() < TOLD));
-        let blocked = blocked.map(|(_, what)| format!("the tier {what} just now: the server's log says why"));
+        let blocked = blocked.map(|(_, what)| format!("tier {what} are failing: see the server log for the error"));
         let rejected = "a bucket was rejected and is not used: see `bucket rejected` in the server's log";
         let rejected = self.has_rejected_bucket.load(Ordering::Relaxed).then(|| rejected.to_owned());
         difference.map(|difference| difference.text).into_iter().chain(rejected).chain(blocked)
     }
 }
 
-/// What is stored is tried again each second, so this is for what is read.
+/// Time for which a failure is reported. Matters only for reads, because failed uploads are retried every second.
 const TOLD: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -116,7 +118,7 @@ mod tests {
         assert_eq!(told(), "");
         trouble.note(Way::In, &Err::<(), _>(()));
         trouble.note(Way::Out, &Ok::<_, ()>(()));
-        assert_eq!(told(), "the tier takes nothing just now: the server's log says why");
+        assert_eq!(told(), "tier uploads are failing: see the server log for the error");
         trouble.note(Way::In, &Ok::<_, ()>(()));
         assert_eq!(told(), "");
     }

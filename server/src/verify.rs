@@ -1,8 +1,10 @@
-//! `millrace verify`: drives a running server with concurrent clients through the public API, records what they were told,
-//! and holds that against what a linearizable stream could have answered (`sim::history`).
+//! `millrace verify`: a black-box linearizability check of a running server, in the style of Jepsen.
 //!
-//! The server may be killed and started again meanwhile: clients reconnect, and a request without an answer counts as one
-//! of which nobody knows whether it had its effect. Nothing is taken from the server but its answers.
+//! Concurrent clients use the public API and record every response. The checker in `sim::history` then validates the
+//! history. It uses nothing from the server except these responses.
+//!
+//! The server may be killed and restarted during a run. Clients reconnect, and a request without a response is recorded
+//! with an unknown outcome.
 
 mod answer;
 mod client;
@@ -28,46 +30,48 @@ use wire::{Access, Wire};
 /// The flags of `verify`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct VerifyArgs {
-    /// Server to verify
+    /// URL of the server to verify
     #[arg(long, default_value = "http://127.0.0.1:8080")]
     endpoint: String,
-    /// With `https://`: the certificate of the server, or of who signed it, as PEM
+    /// PEM file with the server's certificate or its CA, for an `https://` endpoint
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// How long clients work, e.g. `60s` or `5m`; a final read follows
+    /// Duration of the workload, e.g. `60s` or `5m`; a final read follows
     #[arg(long, default_value = "60s", value_parser = benches::parse_duration)]
     duration: Duration,
     /// Concurrent clients, each with one request at a time
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=1024))]
     clients: u64,
-    /// Streams they share
+    /// Number of streams that the clients share
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1024))]
     streams: u64,
-    /// An existing basin for the streams; without it a new one is made
+    /// Existing basin to create the streams in; by default a new basin is created
     #[arg(long)]
     basin: Option<String>,
     /// Access token, sent as `authorization: Bearer …`
     #[arg(long, env = "S2_ACCESS_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// Fixes what clients ask; when and in which order is the machine's own. Without it, one is drawn and printed
+    /// Seed for the clients' operations; it does not fix their timing or interleaving. By default a seed is chosen and
+    /// printed
     #[arg(long)]
     seed: Option<u64>,
-    /// End early after so many operations: the history is held in memory, at a few hundred bytes each
+    /// Stop early after this many operations. The history is held in memory, at a few hundred bytes per operation
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     operations_max: u64,
-    /// Write the history for S2's own checker, s2-porcupine; with several streams, one file each: FILE.<stream>
+    /// Write the history in the format of S2's checker, s2-porcupine. With several streams, writes one FILE.<stream>
+    /// each
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Do not delete the streams at the end. After a violation they stay anyway
+    /// Keep the streams after the run. They are always kept after a violation
     #[arg(long)]
     keep: bool,
 }
 
-/// Everything a run needs to know.
+/// The resolved configuration of a run.
 #[derive(Debug)]
 struct Settings {
     access: Rc<Access>,
-    /// The basin was made for this run and goes with it.
+    /// True if this run creates the basin and deletes it afterwards.
     owns_basin: bool,
     streams: Vec<String>,
     seed: u64,
@@ -80,11 +84,11 @@ impl Settings {
         let run = format!("verify-{:x}-{:x}", since_epoch.as_secs(), std::process::id());
         let token = args.token.clone().filter(|token| !token.is_empty());
         if token.as_ref().is_some_and(|token| !token.bytes().all(|b| b.is_ascii_graphic())) {
-            return Err("the access token has characters that no header can carry".to_owned());
+            return Err("the access token must contain only visible ASCII characters".to_owned());
         }
         let basin = args.basin.clone().unwrap_or_else(|| run.clone());
         if model::BasinName::try_from(basin.as_str()).is_err() {
-            return Err(format!("`{basin}` is not the name of a basin"));
+            return Err(format!("`{basin}` is not a valid basin name"));
         }
         let seed = args.seed.unwrap_or_else(|| since_epoch.as_secs() ^ u64::from(since_epoch.subsec_nanos()) << 20);
         Ok(Self {
@@ -97,10 +101,10 @@ impl Settings {
     }
 }
 
-/// Runs what the arguments ask for and prints the report.
+/// Runs the verification and prints the report.
 ///
-/// Exit status: 0 consistent, 1 not, 2 settings that make no sense, 3 the server was never reached, refused the preparations
-/// or was gone at the end, 73 the history cannot be written.
+/// Exit status: 0 if the history is consistent, 1 if not, 2 for invalid settings, 3 if the server was unreachable at
+/// the start or end or rejected the setup, and 73 if the history cannot be written.
 #[must_use]
 pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
     let settings = match Settings::resolve(args) {
@@ -117,7 +121,7 @@ pub(crate) fn verify(args: VerifyArgs) -> ExitCode {
 async fn run(settings: Settings) -> ExitCode {
     let mut wire = Wire::new(Rc::clone(&settings.access));
     if let Err(why) = prepare(&settings, &mut wire).await {
-        return refuse(EXIT_SERVER, &format!("cannot prepare {}: {why}", settings.args.endpoint));
+        return refuse(EXIT_SERVER, &format!("cannot set up the run on {}: {why}", settings.args.endpoint));
     }
     println!(
         "verifying {} for {:?}: {} clients on {} streams of basin {}, seed {}",
@@ -143,11 +147,11 @@ async fn run(settings: Settings) -> ExitCode {
     let verdict = history.check();
     print!("{}", report::report(&history, &notes, &verdict, ran));
     if verdict.is_err() || !notes.breaches.is_empty() {
-        println!("the streams stay in basin {}", settings.access.basin);
+        println!("the streams are kept for inspection in basin {}", settings.access.basin);
         return ExitCode::FAILURE;
     }
     if let Err(why) = lost {
-        return refuse(EXIT_SERVER, &format!("the final read failed, so this proves less than it should: {why}"));
+        return refuse(EXIT_SERVER, &format!("the final read failed, so the verification is incomplete: {why}"));
     }
     if !settings.args.keep {
         clean_up(&settings, &mut wire).await;
@@ -155,12 +159,12 @@ async fn run(settings: Settings) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Makes the basin and the streams.
+/// Creates the basin and the streams.
 async fn prepare(settings: &Settings, wire: &mut Wire) -> Result<(), String> {
     let deadline = Instant::now() + REACH_MAX;
     if settings.owns_basin {
         let body = serde_json::json!({ "basin": settings.access.basin }).to_string();
-        // A former attempt may have made it, though its answer was lost.
+        // Accept 409, because an earlier attempt may have succeeded and lost its response.
         control(wire, "POST", "/v1/basins", &body, &[200, 201, 409], deadline).await?;
     }
     for stream in &settings.streams {
@@ -174,19 +178,19 @@ async fn clean_up(settings: &Settings, wire: &mut Wire) {
     let deadline = Instant::now() + REACH_MAX;
     for stream in &settings.streams {
         if let Err(why) = control(wire, "DELETE", &format!("/v1/streams/{stream}"), "", &[202, 404], deadline).await {
-            eprintln!("millrace verify: stream {stream} stays: {why}");
+            eprintln!("millrace verify: cannot delete stream {stream}: {why}");
         }
     }
     if settings.owns_basin {
         let path = format!("/v1/basins/{}", settings.access.basin);
         if let Err(why) = control(wire, "DELETE", &path, "", &[202, 404], deadline).await {
-            eprintln!("millrace verify: basin {} stays: {why}", settings.access.basin);
+            eprintln!("millrace verify: cannot delete basin {}: {why}", settings.access.basin);
         }
     }
 }
 
-/// Repeats a request of the control plane until it is answered with one of these statuses. Refusals that will not change
-/// end it early.
+/// Retries a control-plane request until it returns one of the `expected` statuses or the deadline passes. Stops early
+/// on a permanent error.
 async fn control(
     wire: &mut Wire,
     method: &str,
@@ -230,11 +234,11 @@ fn write_history(history: &History, path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Records must not go away by age during a run, whatever the basin's default is.
+/// A retention of seven days, so that no record expires during a run, regardless of the basin's default.
 const STREAM_CONFIG: &str = r#"{"retention_policy":{"age":604800}}"#;
 
-/// How long the server may be away before the run and after it.
+/// Time for which the server may be unreachable during setup and cleanup.
 const REACH_MAX: Duration = Duration::from_secs(10);
 
-/// The server cannot be reached, or does not let us work.
+/// Exit status if the server is unreachable or rejects the setup.
 const EXIT_SERVER: u8 = 3;

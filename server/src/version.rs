@@ -1,8 +1,8 @@
-//! What this program is made of.
+//! The version and commit of this build.
 
-/// Its version.
+/// The package version.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The commit that it was built from, as `build.rs` found it; `unknown` without git.
+/// The commit from which this binary was built, or `unknown` if the build script could not determine it.
 pub(crate) const COMMIT: &str = env!("MILLRACE_COMMIT");
-/// Both, as `--version` says them.
+/// The version and the commit, as `--version` prints them.
 pub(crate) const FULL: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("MILLRACE_COMMIT"), ")");

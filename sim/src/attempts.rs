@@ -1,4 +1,4 @@
-//! Appends that were sent and are not settled: what may still come to be in a log.
+//! Tracking of unsettled appends: those that were sent and may still appear in a log.
 
 mod leases;
 
@@ -11,47 +11,47 @@ use crate::payload::Attempt;
 use crate::violation::{Rule, Violation, broken};
 pub(crate) use leases::{LeaseAsk, LeaseSent, Leases};
 
-/// One append on its way.
+/// An in-flight append.
 #[derive(Debug, Clone)]
 pub(crate) struct Sent {
-    /// Records in the batch.
+    /// Number of records in the batch.
     pub records_count: u32,
-    /// The one command of a batch that has nothing else in it, so no body that tells whose it is.
+    /// Set if the batch is a single command, and so has no body that identifies the attempt.
     pub lone_command: Option<Command>,
-    /// Its basin's incarnation.
+    /// Incarnation of the target basin.
     pub basin: BasinId,
-    /// Its stream.
+    /// Target stream.
     pub stream: StreamName,
-    /// Condition.
+    /// Expected sequence number, if any.
     pub match_seq_num: Option<u64>,
-    /// Condition; the empty string is the empty token.
+    /// Expected fencing token, if any. The empty string is the empty token.
     pub fencing_token: Option<String>,
-    /// Its session, and its place in it.
+    /// Session and index within the session.
     pub session: Option<(SessionId, u64)>,
-    /// Where it was found in the log: stream and first number.
+    /// Stream and first sequence number at which the batch was found in the log.
     pub found: Option<(StreamId, u64)>,
 }
 
-/// All appends that may still be found in a log, and sessions.
+/// All appends that may still appear in a log, and the progress of their sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     sent: BTreeMap<Attempt, Sent>,
-    /// What is asked of leases; the fences of those that fence are in `sent` as well.
+    /// In-flight lease requests. Requests that also fence appear in `in_flight` as well.
     pub(crate) leases: Leases,
     sessions: BTreeMap<SessionId, Progress>,
 }
 
-/// How far a session is.
+/// Progress of an append session.
 #[derive(Debug, Default)]
 struct Progress {
-    /// The next input that may be found.
+    /// Lowest input index that may still appear in the log.
     next: u64,
-    /// The first input that failed.
+    /// Index of the first input that failed.
     failed: Option<u64>,
 }
 
 impl Attempts {
-    /// An append leaves its client.
+    /// Records that a client sent an append.
     pub(crate) fn send(&mut self, attempt: Attempt, sent: Sent) {
         if let Some((session, _)) = sent.session {
             self.sessions.entry(session).or_default();
@@ -59,14 +59,14 @@ impl Attempts {
         self.sent.insert(attempt, sent);
     }
 
-    /// An append that is not settled.
+    /// Returns an unsettled append.
     #[must_use]
     pub(crate) fn get(&self, attempt: Attempt) -> Option<&Sent> {
         self.sent.get(&attempt)
     }
 
-    /// The append whose batch is only this command, on this stream. Releases of leases all set the empty token: the one
-    /// that could do so while `token` is in force comes first.
+    /// Finds the append to this stream that consists of only `command`. All lease releases set the empty token, so an
+    /// append whose condition matches the current `token` is preferred.
     #[must_use]
     pub(crate) fn of_command(
         &self,
@@ -83,12 +83,12 @@ impl Attempts {
         all.min_by_key(|(attempt, s)| (is_barred(s), **attempt)).map(|(attempt, _)| *attempt)
     }
 
-    /// The batch was found in a log.
+    /// Records that the batch was found in a log, and checks uniqueness and session order.
     pub(crate) fn found(&mut self, attempt: Attempt, stream: StreamId, first: u64) -> Result<(), Violation> {
         let Some(sent) = self.sent.get_mut(&attempt) else {
             return broken(
                 Rule::SentOnce,
-                format!("batch {attempt} at {first} was never sent, or was refused or settled"),
+                format!("batch {attempt} at {first} was never sent, or was already rejected or settled"),
             );
         };
         if let Some((_, before)) = sent.found.replace((stream, first)) {
@@ -98,7 +98,8 @@ impl Attempts {
         let progress = self.sessions.entry(session).or_default();
         if place < progress.next || progress.failed.is_some_and(|failed| failed < place) {
             let what = format!(
-                "input {place} of session {} (append {attempt}) is found, {} is next, {:?} has failed",
+                "input {place} of session {} (append {attempt}) is in the log, but the next expected input is \
+                 {} and the first failed input is {:?}",
                 session.number, progress.next, progress.failed
             );
             return broken(Rule::SessionOrder, what);
@@ -107,12 +108,12 @@ impl Attempts {
         Ok(())
     }
 
-    /// It was answered: nothing more may be found of it.
+    /// Removes an append that got its reply. It must not appear in a log after this.
     pub(crate) fn settle(&mut self, attempt: Attempt) -> Option<Sent> {
         self.sent.remove(&attempt)
     }
 
-    /// It was refused, for this reason or that.
+    /// Removes an append that was rejected for any reason, and marks its session as failed.
     pub(crate) fn refuse(&mut self, attempt: Attempt) -> Option<Sent> {
         let sent = self.sent.remove(&attempt)?;
         if let Some((session, place)) = sent.session {
@@ -122,8 +123,8 @@ impl Attempts {
         Some(sent)
     }
 
-    /// The node has died and come back, and all that it left was looked at: what was not found never will be. Returns
-    /// how many were found and how many were not.
+    /// Removes the appends lost in a crash, after the recovered log has been scanned. An append not found by then can
+    /// never appear. Returns the numbers of appends found and not found.
     pub(crate) fn forget(&mut self, lost: impl IntoIterator<Item = Attempt>) -> (u64, u64) {
         let (mut found, mut vanished) = (0, 0);
         for attempt in lost {

@@ -1,4 +1,5 @@
-//! The bucket that the tier is in, and the three of the class Express: no crash of a node touches them.
+//! Simulated object storage: the tier's bucket and the three zonal buckets of the Express class. Node crashes do not
+//! affect them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,15 +17,15 @@ use tiering::{Chunk, ChunkId, Compression, Failure, Memory, Packing, at_once, na
 use crate::rng::Rng;
 use crate::zones::{self, Weather};
 
-/// What shards have stored.
+/// The objects that shards have stored.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Bucket {
     pub(crate) chunks: Memory,
-    /// Complete catalogs by group and object name,
+    /// Complete catalogs, by group and object name.
     catalogs: BTreeMap<(GroupId, String), Bytes>,
-    /// and those that have not come to their end.
+    /// Catalogs whose last part has not been written yet.
     begun: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
-    /// What was noted since. It stays, though a catalog have it by now.
+    /// Notes written through after a catalog. They are kept even once a newer catalog covers them.
     notes: BTreeMap<(GroupId, String), Bytes>,
     /// The term of each group when an operator last confirmed a restore.
     pub(crate) confirmed_terms: BTreeMap<GroupId, u64>,
@@ -32,7 +33,7 @@ pub(crate) struct Bucket {
     pub(crate) counts: TierCounts,
 }
 
-/// What shards that share it have done with it.
+/// Operation counts of all shards that share the bucket.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct TierCounts {
     pub(crate) chunks: u64,
@@ -41,21 +42,21 @@ pub(crate) struct TierCounts {
     pub(crate) merged: u64,
 }
 
-/// A bucket of the class Express.
+/// One zonal bucket of the Express class.
 #[derive(Debug, Default, Clone)]
 struct Zone {
     chunks: Memory,
     notes: BTreeMap<(GroupId, String), Bytes>,
 }
 
-/// So small that streams are large, and a segment has several chunks.
+/// Chunks are small enough that streams count as large and a segment yields several chunks.
 pub(crate) const PACKING: Packing = Packing { chunk_bytes: 2 << 20, compression: Compression::Zstd };
 
-/// What it says when it has enough to do.
+/// The error that an overloaded bucket returns.
 pub(crate) const SLOW_DOWN: &str = "503 slow down (simulated)";
 
 impl Bucket {
-    /// Takes another part of a catalog.
+    /// Appends one part to a catalog, and publishes the catalog after its last part.
     pub(crate) fn write_catalog(&mut self, part: CatalogPart) {
         let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
         let begun = self.begun.remove(&(group, index, term)).filter(|_| !is_first);
@@ -71,14 +72,14 @@ impl Bucket {
         }
     }
 
-    /// Stores what is written through.
+    /// Stores the objects of a write-through job.
     pub(crate) fn write_through(&mut self, job: &WriteThrough, weather: Weather) -> Result<(), String> {
         let objects = job.perform(PACKING.compression)?;
         let mut buckets: Vec<_> = match job.class {
             MeteredClass::Native | MeteredClass::Standard => vec![(&mut self.chunks, &mut self.notes)],
             MeteredClass::Express => self.zones.iter_mut().map(|zone| (&mut zone.chunks, &mut zone.notes)).collect(),
         };
-        // Of its own, so that the weather takes no number from the rest of a run.
+        // Use a separate generator so that bucket faults do not consume random numbers from the rest of the run.
         let mut rng = Rng::new(job.id.term << 40 | u64::from(job.group.0) << 32 | u64::from(job.id.number));
         let written = zones::write(&objects, buckets.len(), weather, &mut rng);
         for ((chunks, notes), mut came) in buckets.iter_mut().zip(written.buckets) {
@@ -88,21 +89,22 @@ impl Bucket {
         if written.is_told { Ok(()) } else { Err(SLOW_DOWN.into()) }
     }
 
-    /// The chunks of a group in all buckets, whoever knows of them.
+    /// Lists a group's chunks in all buckets, including chunks that no replica references.
     pub(crate) fn list(&self, group: GroupId) -> Listing {
         let all = self.zones.iter().map(|zone| &zone.chunks).chain([&self.chunks]);
         let chunks: BTreeSet<_> = all.flat_map(|chunks| chunks.names_of(group)).collect();
         Listing { chunks: chunks.into_iter().collect(), confirmed_term: self.confirmed_term(group) }
     }
 
-    /// Deletes them in all buckets.
+    /// Deletes the chunks from all buckets.
     pub(crate) fn delete(&mut self, group: GroupId, ids: &[ChunkId]) {
         for chunks in self.zones.iter_mut().map(|zone| &mut zone.chunks).chain([&mut self.chunks]) {
             ids.iter().for_each(|id| chunks.delete(group, *id));
         }
     }
 
-    /// What a restore finds when one zone is lost as well, whichever this number names: the others are copied into the tier.
+    /// Returns the tier as a restore sees it after zone `number % 3` is also lost. The other zones are copied into the
+    /// tier.
     pub(crate) fn without_zone(&self, number: u64) -> Self {
         let mut tier = Self { zones: Default::default(), ..self.clone() };
         for (_, zone) in (0..).zip(&self.zones).filter(|(at, _)| *at != number % 3) {
@@ -116,12 +118,12 @@ impl Bucket {
         tier
     }
 
-    /// Whether a group has a catalog.
+    /// Returns true if the group has a catalog.
     pub(crate) fn has_catalog(&self, group: GroupId) -> bool {
         self.catalogs.keys().any(|(of, ..)| *of == group)
     }
 
-    /// All that there is of a group.
+    /// Loads everything that the tier holds for a group.
     pub(crate) fn group(&self, id: GroupId) -> TieredGroup {
         let view = View { bucket: self, omissions: None };
         at_once(load_group(&view, id, catalog::summarize)).expect("a simulated bucket is always available")

@@ -1,13 +1,17 @@
-//! The shards of the storage classes Standard and Express, on nodes that take them from each other, and a shard that has the names. Fronts stall and end
-//! between any two steps of a request; owners go on without knowing that they are none any more. What has to hold:
+//! Simulation of storage-class shards (`millrace sim --classes`).
 //!
-//! - all that is done with a name is linearizable, whichever classes its streams are of, one after the other;
-//! - what is acknowledged is read at its place, what was refused is nowhere, and no session goes on behind a failure;
-//! - no stream is left without a claim, and no claim without a stream once somebody has asked for it;
-//! - a basin that is deleted leaves nothing.
+//! Nodes take the Standard and Express shards over from each other, and one more shard holds the stream names. Workers
+//! stall or crash between any two steps of a request, and fenced owners keep running unaware. The invariants are:
 //!
-//! Shards, [`engine::class`] and the tier are the real ones. A journal is what it promises to be here: whoever opens it finds all that was committed,
-//! and whoever had it before commits nothing more. That the real one is so over buckets that fail, the seeds of `tiering::journal` prove.
+//! - all operations on a name are linearizable, even as streams of different classes succeed each other under it;
+//! - an acknowledged record is read at its position, a rejected record is never read, and no session continues after a
+//!   failure;
+//! - every stream has a claim, and a claim without a stream is removed once a client requests that name;
+//! - a deleted basin leaves nothing behind.
+//!
+//! The shards, [`engine::class`] and the tier are the production code. The journal is modelled by its contract: a new
+//! owner finds everything that was committed, and the previous owner can commit nothing more. The seeded tests of
+//! `tiering::journal` verify that contract over failing buckets.
 
 mod clients;
 mod finish;
@@ -40,20 +44,20 @@ struct Classes {
     rng: Rng,
     now_us: u64,
     queue: BTreeMap<(u64, u64), What>,
-    /// Numbers events, requests and sessions.
+    /// Last ID allocated to an event, request or session.
     last: u64,
     has_faults: bool,
-    /// Whether clients begin anything.
+    /// True while clients start new requests.
     has_load: bool,
     routes: Routes,
-    /// That of [`NAMES`] is a disk.
+    /// The journal of [`NAME_SHARD`] stands for a local disk.
     journals: BTreeMap<GroupId, Journal>,
     seats: BTreeMap<SeatId, Seat>,
     tier: Bucket,
     basin: BasinId,
-    /// The last one is the simulator's own.
+    /// The last client issues the simulator's own requests.
     clients: Vec<Client>,
-    /// Who waits for what, by its token.
+    /// Outstanding requests, by reply token.
     pending: BTreeMap<u64, (SeatId, Asker)>,
     names: Names,
     records: Records,
@@ -62,30 +66,30 @@ struct Classes {
 }
 
 enum What {
-    /// A client begins something.
+    /// A client starts an operation.
     Act(usize),
-    /// Its front goes on with that.
+    /// A worker sends the next request of an operation.
     Send(Box<Sending>),
     Answer(u64, Box<Reply>),
     At(SeatId, Happening),
     Fault,
 }
 
-/// What a run had.
+/// Statistics of one run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Counts {
     acks: u64,
     created: u64,
-    /// Requests whose front ended on the way.
+    /// Requests whose worker crashed midway.
     abandoned: u64,
     takeovers: u64,
-    /// Requests that an owner got who was none any more.
+    /// Requests received by an owner that had already been fenced.
     fenced_asks: u64,
     chunks: u64,
     tier_reads: u64,
 }
 
-/// What came of one seed.
+/// The result of one seed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Lived {
     pub(crate) simulated_us: u64,
@@ -93,10 +97,10 @@ pub(crate) struct Lived {
     counts: Counts,
 }
 
-/// Why a run has ended.
+/// Description of the violated invariant that ended a run.
 type Broken = String;
 
-/// Lives through one seed. Call [`crate::run::catch_panics`] before.
+/// Runs one seed. Call [`crate::run::catch_panics`] first.
 pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> Lived {
     let mut classes = Classes::new(seed, trace.map(BufWriter::new));
     let broken = catch(|| classes.run(minutes)).err();
@@ -105,7 +109,7 @@ pub(crate) fn run(seed: u64, minutes: u64, trace: Option<File>) -> Lived {
     Lived { simulated_us: now_us, broken, counts }
 }
 
-/// Runs many; `begin` is called on each thread before. The first is traced, if there is a file for that.
+/// Runs many seeds. `init_thread` is called on each thread first. The first seed is traced if `trace` is set.
 pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
     let (lives, minutes) = (Mutex::new(Vec::new()), all.minutes);
     let code = all.each(trace, begin, |seed, trace| {
@@ -113,13 +117,13 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         let differs = || (all.twice && run(seed, minutes, None) != lived).then(|| "two runs differ".to_owned());
         let broken = lived.broken.clone().or_else(differs);
         if let Some(what) = &broken {
-            println!("seed {seed} of classes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
-            println!("\nto see it again:\n  millrace sim --classes --seed {seed} --minutes {minutes}\n");
+            println!("seed {seed} of classes, after {} ms: INVARIANT VIOLATED\n  {what}", lived.simulated_us / 1000);
+            println!("\nto reproduce:\n  millrace sim --classes --seed {seed} --minutes {minutes}\n");
         }
-        lives.lock().expect("nothing panics under it").push(lived);
+        lives.lock().expect("lock is not poisoned").push(lived);
         broken.is_none()
     });
-    let lives = lives.into_inner().expect("nothing panics under it");
+    let lives = lives.into_inner().expect("lock is not poisoned");
     let sum = |of: fn(&Lived) -> u64| lives.iter().map(of).sum::<u64>();
     println!("{} seeds, {:.1} simulated hours of classes", lives.len(), sum(|it| it.simulated_us) as f64 / 3.6e9);
     println!("{} appends acknowledged, {} streams created", sum(|it| it.counts.acks), sum(|it| it.counts.created));
@@ -129,7 +133,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         sum(|it| it.counts.tier_reads)
     );
     println!(
-        "{} takeovers, {} requests to an owner who was fenced, {} whose front ended on the way",
+        "{} takeovers, {} requests to a fenced owner, {} requests abandoned by a crashed worker",
         sum(|it| it.counts.takeovers),
         sum(|it| it.counts.fenced_asks),
         sum(|it| it.counts.abandoned)
@@ -171,7 +175,7 @@ impl Classes {
         self.prove_deletion()
     }
 
-    /// Has clients and faults for so long, and then waits until all is answered.
+    /// Runs clients and faults for `for_us`, then waits until every request has a reply.
     fn storm(&mut self, for_us: u64) -> Result<(), Broken> {
         (self.has_faults, self.has_load) = (true, true);
         (0..CLIENTS).for_each(|client| self.soon(1_000, What::Act(client)));
@@ -179,7 +183,7 @@ impl Classes {
         self.go_on(for_us)?;
         (self.has_faults, self.has_load) = (false, false);
         self.go_on(CALM_US)?;
-        self.pending.values().next().map_or(Ok(()), |(seat, _)| Err(format!("{seat} leaves a request unanswered")))
+        self.pending.values().next().map_or(Ok(()), |(seat, _)| Err(format!("{seat} never replied to a request")))
     }
 
     fn number(&mut self) -> u64 {
@@ -192,7 +196,7 @@ impl Classes {
         self.queue.insert((self.now_us + after_us, number), what);
     }
 
-    /// What the clocks of a node show.
+    /// Returns the clock readings of a node.
     const fn now(&self, node: u64) -> Now {
         Now { mono_us: self.now_us + node * 7_000_000, wall_ms: EPOCH_MS + self.now_us / 1000 + node * 370 }
     }
@@ -224,13 +228,13 @@ impl Classes {
     }
 }
 
-/// The shard that has the metadata and all data groups.
+/// The shard that holds the metadata group and all data groups.
 const NAMES: SeatId = SeatId { group: GroupId::METADATA, node: 0 };
-/// Of each class.
+/// Number of shards per class.
 const SHARDS: u8 = 2;
 const NODES: u64 = 3;
 const CLIENTS: usize = 8;
 const FAULT_US: u64 = 500_000;
-/// Longer than any pause, and than any request takes behind it.
+/// Longer than any pause plus the time that a delayed request then needs.
 const CALM_US: u64 = 40_000_000;
 const EPOCH_MS: u64 = 1_700_000_000_000;

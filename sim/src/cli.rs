@@ -1,4 +1,4 @@
-//! `millrace sim`: runs seeds, says what happened, and how to see it again.
+//! The `millrace sim` command: runs seeds, reports the results, and prints how to reproduce a failure.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -22,25 +22,25 @@ use crate::world::Counts;
 /// Settings of `millrace sim`.
 #[derive(Debug, Clone, Args)]
 pub struct SimArgs {
-    /// The seed to run; the same seed is the same run
+    /// Seed to run. The same seed always produces the same run
     #[arg(long, value_name = "N", conflicts_with = "seeds")]
     pub seed: Option<u64>,
-    /// Seeds to run: A..B, B left out
+    /// Range of seeds to run, from A up to but excluding B
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
     pub seeds: Option<(u64, u64)>,
-    /// Nodes: with more than one, a cluster whose nodes all have a replica of each group
+    /// Number of nodes. With more than one, every node has a replica of every group
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5))]
     pub nodes: u16,
-    /// Simulated minutes of each seed, before its faults stop
+    /// Simulated minutes of fault injection per seed
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub minutes: u64,
-    /// How busy clients are, in percent; fewer requests leave more time for faults
+    /// Client load in percent. A lower load leaves more time for faults
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub load: u64,
-    /// With a tier, in which the log lets go of what it has stored
+    /// Enable tiered storage, so that the log releases records after uploading them
     #[arg(long)]
     pub tier: bool,
-    /// Shards of the classes Standard and Express, which nodes take from each other, and the names of their streams
+    /// Simulate ownership changes of Standard and Express class shards, and the claims on their stream names
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list"])]
     pub classes: bool,
     /// A procedure that an operator repeats on a cluster while faults continue. Use `membership` with 4 or 5 nodes
@@ -49,46 +49,46 @@ pub struct SimArgs {
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
     #[arg(long, conflicts_with_all = ["classes", "multi_shard", "operator", "list"])]
     pub lasting: bool,
-    /// Concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
+    /// Simulate concurrent uploads, crashes between them, incomplete listings, and repeated restores from the bucket
     #[arg(long, conflicts_with_all = ["nodes", "tier", "list", "classes", "trace", "multi_shard", "lasting"])]
     pub restore: bool,
-    /// Only these faults, by comma; `none`; or `list` to see their names
+    /// Faults to inject: a comma-separated list, `all`, `none`, or `list` to print their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
     /// Run a cluster whose nodes have up to three shards each
     #[arg(long, conflicts_with_all = ["classes", "list"])]
     pub multi_shard: bool,
-    /// Write everything that happens to this file (one seed)
+    /// Write a trace of all events to this file (requires --seed)
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub trace: Option<PathBuf>,
-    /// Write the history of one stream as S2's public verification tool reads it (one seed)
+    /// Write one stream's history to this file, in the format of S2's public verification tool (requires --seed)
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub history: Option<PathBuf>,
-    /// Begin no further seed after so many seconds
+    /// Do not start new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     pub within: Option<u64>,
-    /// Run what the lines of this file say: seed, minutes, faults
+    /// Run the seeds listed in this file, one per line: seed, minutes, faults
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "seeds"])]
     pub list: Option<PathBuf>,
-    /// Seeds at a time, each on a thread of its own
+    /// Number of seeds to run in parallel, each on its own thread
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub jobs: usize,
-    /// Run each seed twice and compare
+    /// Run each seed twice and check that the runs are identical
     #[arg(long)]
     pub twice: bool,
-    /// Fail when a named coverage point is missed
+    /// Fail if any named coverage point is not reached
     #[arg(long)]
     pub need_coverage: bool,
 }
 
 fn parse_seeds(text: &str) -> Result<(u64, u64), String> {
-    let (from, to) = text.split_once("..").ok_or("a range of seeds is written A..B")?;
-    let number = |n: &str| n.trim().parse::<u64>().map_err(|e| format!("`{n}` is no seed: {e}"));
+    let (from, to) = text.split_once("..").ok_or("expected a seed range of the form A..B")?;
+    let number = |n: &str| n.trim().parse::<u64>().map_err(|e| format!("invalid seed `{n}`: {e}"));
     let (from, to) = (number(from)?, number(to)?);
-    if from < to { Ok((from, to)) } else { Err("the range is empty".into()) }
+    if from < to { Ok((from, to)) } else { Err("the seed range is empty".into()) }
 }
 
-/// Runs what the settings say.
+/// Runs the simulation selected by `args`.
 #[must_use]
 pub fn run_command(args: &SimArgs) -> ExitCode {
     match run_all(args) {
@@ -141,7 +141,7 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
         #[cfg(feature = "mutations")]
         crate::mutants::plant();
         while args.within.is_none_or(|within| started.elapsed() < Duration::from_secs(within)) {
-            let next = plans.lock().expect("no plan panics").next();
+            let next = plans.lock().expect("lock is not poisoned").next();
             let Some(plan) = next.filter(|_| !is_over.load(Ordering::Relaxed)) else { break };
             if !run_one(args, &plan, &total)? {
                 is_over.store(true, Ordering::Relaxed);
@@ -149,13 +149,13 @@ fn run_all(args: &SimArgs) -> Result<ExitCode, String> {
         }
         Ok(())
     };
-    // A run is one thread; several runs are as many.
+    // Each run is single-threaded, so parallel runs use one thread each.
     let results: Vec<Result<(), String>> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..args.jobs.max(1)).map(|_| scope.spawn(work)).collect();
         threads.into_iter().map(|thread| thread.join().expect("panics of a run are caught")).collect()
     });
     results.into_iter().collect::<Result<(), String>>()?;
-    let total = total.into_inner().expect("no run panics under it");
+    let total = total.into_inner().expect("lock is not poisoned");
     total.print(started.elapsed(), args.jobs.max(1));
     let is_short = args.need_coverage && !total.coverage.summary().2.is_empty();
     let has_failed = is_over.into_inner() || is_short;
@@ -167,13 +167,13 @@ fn trace_file(args: &SimArgs) -> Result<Option<File>, String> {
 }
 
 fn file_error(path: &Path, error: io::Error) -> String {
-    format!("write {}: {error}", path.display())
+    format!("cannot write {}: {error}", path.display())
 }
 
-/// Runs one plan; false when it broke a rule, or was not the same twice.
+/// Runs one plan. Returns false if it violated an invariant or was not deterministic.
 fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, String> {
     let outcome = run(plan, trace_file(args)?.map(sink_into));
-    total.lock().expect("no run panics under it").add(&outcome);
+    total.lock().expect("lock is not poisoned").add(&outcome);
     if let Some(path) = &args.history {
         export(&outcome, path).map_err(|error| file_error(path, error))?;
     }
@@ -186,12 +186,12 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, St
     }
     if let Some((violation, last)) = &outcome.violation {
         let seconds = outcome.simulated_us / 1_000_000;
-        println!("seed {}, after {seconds} simulated seconds: BROKEN RULE\n  {violation}", plan.seed);
-        println!("\nlast events (time, node and shard, what, numbers):");
+        println!("seed {}, after {seconds} simulated seconds: INVARIANT VIOLATED\n  {violation}", plan.seed);
+        println!("\nlast events (time, node and shard, event, values):");
         last.iter().for_each(|entry| println!("  {entry}"));
         let faults = names_of(&plan.faults);
         println!(
-            "\nto see it again:\n  millrace sim --seed {} --minutes {} --load {} --faults {faults}{}\n",
+            "\nto reproduce:\n  millrace sim --seed {} --minutes {} --load {} --faults {faults}{}\n",
             plan.seed,
             plan.minutes,
             plan.load_percent,
@@ -205,9 +205,10 @@ fn run_one(args: &SimArgs, plan: &Plan, total: &Mutex<Total>) -> Result<bool, St
     Ok(true)
 }
 
-/// The runs of a file: `seed minutes faults what it is for` in each line; `#` begins a comment. `all+tier` is all faults, with a tier.
+/// Reads plans from a file. Each line is `seed minutes faults description`, and `#` starts a comment line. The faults
+/// `all+tier` mean all faults with a tier.
 fn plans_in(path: &Path) -> Result<Vec<Plan>, String> {
-    let text = fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))?;
+    let text = fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     let plan_of = |(number, line): (usize, &str)| {
         let mut words = line.split_whitespace();
@@ -221,7 +222,7 @@ fn plans_in(path: &Path) -> Result<Vec<Plan>, String> {
             (Some(seed), Some(minutes), Some(Ok(Some(faults)))) => {
                 Ok(Plan { seed, minutes, faults, load_percent: 100, has_tier })
             }
-            _ => Err(format!("{}:{number}: not `seed minutes faults`: {line}", path.display())),
+            _ => Err(format!("{}:{number}: expected `seed minutes faults`, found: {line}", path.display())),
         }
     };
     lines.map(plan_of).collect()
@@ -245,7 +246,7 @@ fn export(outcome: &Outcome, path: &Path) -> io::Result<()> {
 
 fn sink_into(file: File) -> Sink {
     let mut file = BufWriter::new(file);
-    // A trace that cannot be written is of no use; the run goes on without it and the file is short.
+    // A write error truncates the trace file but does not stop the run.
     Box::new(move |entry| drop(writeln!(file, "{entry}")))
 }
 
@@ -261,12 +262,12 @@ fn faults_of(list: &str) -> Result<Option<Vec<Fault>>, String> {
     }
     let find = |name: &str| {
         let found = Fault::ALL.iter().find(|fault| fault.name() == name.trim()).copied();
-        found.ok_or_else(|| format!("there is no fault `{name}`: `--faults list` shows them"))
+        found.ok_or_else(|| format!("unknown fault `{name}`; run with `--faults list` to see the valid names"))
     };
     list.split(',').map(find).collect::<Result<_, _>>().map(Some)
 }
 
-/// What all seeds did together.
+/// Aggregate results of all seeds.
 #[derive(Debug, Default)]
 struct Total {
     seeds: u64,
@@ -291,20 +292,21 @@ impl Total {
         let hours = self.simulated_us as f64 / 3.6e9;
         let seconds = took.as_secs_f64().max(0.001);
         println!(
-            "{} seeds, {hours:.1} simulated hours in {seconds:.1} s on {jobs} threads: {:.2} hours a second, {:.0} times real time each",
+            "{} seeds, {hours:.1} simulated hours in {seconds:.1} s on {jobs} threads: {:.2} hours per second, \
+             {:.0} times real time per thread",
             self.seeds,
             hours / seconds,
             hours * 3600.0 / seconds / jobs as f64
         );
         let Counts { operations, acks, events, lives } = self.counts;
-        println!("{operations} operations, {acks} appends acknowledged, {events} events, {lives} lives");
+        println!("{operations} operations, {acks} appends acknowledged, {events} events, {lives} process starts");
         println!("{} faults:", self.coverage.faults_count());
         for (fault, count) in self.coverage.faults() {
             println!("  {count:>10}  {}", fault.name());
         }
         let (reached, all, missed) = self.coverage.summary();
         println!("coverage: {reached} of {all} named points reached");
-        // A few seeds cannot reach all, and need not.
+        // A small number of seeds is not expected to reach every point.
         if self.seeds < SEEDS_FOR_ALL {
             return;
         }
@@ -317,9 +319,9 @@ impl Total {
     }
 }
 
-/// Settings that cannot be used.
+/// Exit code for invalid settings.
 const EXIT_SETTINGS: u8 = 2;
-/// So many seeds should reach every point.
+/// Number of seeds that should reach every coverage point.
 const SEEDS_FOR_ALL: u64 = 200;
-/// Points named when they are missed.
+/// Maximum number of missed points to print.
 const MISSED_SHOWN: usize = 40;

@@ -1,14 +1,16 @@
-//! Several nodes, each with a replica of every group, and a network that loses, doubles, delays and cuts. What holds of one node's log
-//! `world` proves; here it is what they hold together:
+//! Cluster simulation: several nodes, each with a replica of every group, on a network that drops, duplicates, delays
+//! and partitions messages.
 //!
-//! - a term of a group has one leader;
-//! - what is acknowledged is on a quorum of disks, in the extents that recovery would find, at the place that was told;
-//! - replicas that have applied the same entry are the same;
-//! - appends that follow one another are in that order, what was refused is nowhere;
-//! - streams and basins that come and go leave nothing behind;
-//! - sessions, leases, access tokens and readers keep what they promise, whoever leads;
-//! - logs that were full, one or all, have room again after a trim;
-//! - when faults end, every group serves again, and all that was acknowledged is read back.
+//! The single-node simulation checks the invariants of one log. This one checks the invariants of the cluster:
+//!
+//! - each term of a group has at most one leader;
+//! - an acknowledged append is on a quorum of disks, at the acknowledged position, in extents that recovery would find;
+//! - replicas that have applied the same entry have the same state;
+//! - non-overlapping appends keep their real-time order, and a rejected append is never stored;
+//! - deleted streams and basins leave nothing behind;
+//! - sessions, leases, access tokens and readers keep their guarantees across leader changes;
+//! - a trim frees space again after one or all logs were full;
+//! - after faults end, every group serves again and every acknowledged record can be read.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -68,20 +70,20 @@ struct Node {
     config: ShardConfig,
     shard: Option<Shard>,
     disk: Disk,
-    /// What that holds for sure.
+    /// The appends that are durable on `disk`.
     holds: Holds,
-    /// What the disk held that it has lost, and as whose, if it has: that counted until then.
+    /// Replica ID and contents of the disk that this node lost, if any. It counted toward quorums until then.
     lost: Option<(ReplicaId, Holds)>,
-    /// A bit has flipped in its log.
+    /// True if a flipped bit in the log affects recovery.
     is_damaged: bool,
-    /// Where bits have flipped, and the byte that was made of each.
+    /// Segment, offset and resulting byte of each bit flip.
     flipped: Vec<(SegmentNo, usize, u8)>,
-    /// Whether it belongs to the cluster now.
+    /// True if the node is currently a cluster member.
     is_member: bool,
     life: u32,
-    /// What it was asked and has not heard yet.
+    /// Requests that were sent to the node and are not yet delivered.
     lane: VecDeque<Request>,
-    /// The voters that it was started with: others may be recorded since.
+    /// The voters that the node started with. It may have recorded a newer configuration since.
     runs_with: Voters,
     /// The number of the configuration in `config`.
     configuration_number: u32,
@@ -90,30 +92,30 @@ struct Node {
     timer_us: Option<u64>,
     paused_until_us: u64,
     slow_until_us: u64,
-    /// There is no space for anything new until then.
+    /// New disk allocations fail until this time.
     full_until_us: u64,
-    /// What its wall clock is ahead by.
+    /// Offset of the node's wall clock, in milliseconds.
     wall_ahead_ms: u64,
-    /// The same of its monotonic clock, which no two lives have in common.
+    /// Offset of the node's monotonic clock, in microseconds. It differs in each incarnation.
     mono_ahead_us: u64,
-    /// Access tokens as its fronts see them.
+    /// Access tokens as published to the node's workers.
     tokens: BTreeSet<TokenId>,
-    /// Of each group, when somebody last looked.
+    /// Applied index of each group at the last check.
     applied: BTreeMap<GroupId, u64>,
-    /// Groups that it has copied in this life.
+    /// Number of snapshots installed in this incarnation.
     copied: u64,
 }
 
-/// Something that happens to a node.
+/// A scheduled event of the cluster simulation.
 enum What {
     Event(Box<Event>),
-    /// It hears the next request.
+    /// The node receives its next queued request.
     Request,
     DiskEnd(WorkId),
     Timer(u64),
     Burst,
     Restart,
-    /// It was asked to stop some time ago, and ends.
+    /// The node exits after an earlier stop request.
     Stop,
     Heard {
         from: ReplicaId,
@@ -128,39 +130,39 @@ enum What {
     Operate,
 }
 
-/// Somebody who does something now and then: each by its place among its kind.
+/// A simulated client that acts periodically, with its index among the clients of its kind.
 #[derive(Debug, Clone, Copy)]
 enum Who {
     Client(usize),
     Session(usize),
     Worker(usize),
     Reader(usize),
-    /// Who issues and revokes access tokens.
+    /// Issues and revokes access tokens.
     Issuer,
-    /// Who makes streams and lets them go.
+    /// Creates and deletes streams.
     Mayor,
-    /// Who fills the logs, and empties them again.
+    /// Fills the logs and then trims them.
     Flood,
 }
 
-/// What a client waits for.
+/// A request that awaits its reply.
 #[derive(Debug)]
 enum Asked {
-    /// A batch is appended.
+    /// A unary append.
     Append(Sent),
-    /// A batch is appended, as an input of a session.
+    /// An append that is an input of a session.
     Input(Sent),
-    /// What became of a batch, which may be an input of a session.
+    /// A query for the outcome of a forwarded append. The flag is true for a session input.
     Passed(Sent, Attempt, bool),
-    /// A batch is appended, under the token of a lease.
+    /// An append with the fencing token of a lease.
     Fenced(Sent, Fence),
-    /// Something about a lease.
+    /// A lease request.
     Lease(Wish),
-    /// Records of a stream.
+    /// A read or follow request.
     Records(Sent),
-    /// Something about access tokens.
+    /// An access token request.
     Token(TokenWish),
-    /// Where a stream ends.
+    /// A check-tail request.
     Tail(Sent),
 }
 
@@ -170,21 +172,21 @@ struct Cluster {
     queue: BTreeMap<(u64, u64), (usize, u32, What)>,
     last: u64,
     nodes: Vec<Node>,
-    /// Until when nothing gets from one node to another.
+    /// Time until which each directed connection is partitioned.
     cuts: BTreeMap<(usize, usize), u64>,
     /// The nodes that cannot use their buckets.
     outages: BTreeMap<usize, lasting::Outage>,
     has_faults: bool,
-    /// The node with damage that nobody may have met yet.
+    /// The node whose log has corruption that may still be undetected.
     flawed: Option<usize>,
     growth: Growth,
     operator: Option<Operator>,
     routes: Routes,
     basin: Option<BasinId>,
     pending: BTreeMap<u64, Asked>,
-    /// What was sent through another node.
+    /// Appends that were forwarded through another node.
     passed: BTreeMap<Attempt, Passed>,
-    /// Which node each client takes for the leader.
+    /// The node that each client believes to be the leader.
     clients: Vec<usize>,
     sessions: Vec<Session>,
     workers: Vec<Worker>,
@@ -203,16 +205,16 @@ struct Cluster {
     trace: Option<Trace>,
 }
 
-/// What a run had.
+/// Statistics of one run.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counts {
     acks: u64,
     refusals: u64,
-    /// Leases given.
+    /// Number of leases granted.
     leases: u64,
-    /// Times that a session went on with another node.
+    /// Number of times that a session resumed on another node.
     resumed: u64,
-    /// Appends of which another node than the leader was asked, and how often it knew.
+    /// Number of outcome queries for forwarded appends. `outcomes_resolved` counts those with a definite result.
     recalled: u64,
     known: u64,
     kills: u64,
@@ -220,25 +222,25 @@ struct Counts {
     pauses: u64,
     messages: u64,
     terms: u64,
-    /// Groups that a node has copied from another.
+    /// Number of snapshots installed.
     copies: u64,
-    /// Nodes that have lost their disk, and came back as another.
+    /// Number of nodes that lost their disk and rejoined under a new ID.
     replaced: u64,
     /// Membership commands that stopped after some nodes had recorded their step.
     steps_interrupted: u64,
     backups_restored: u64,
-    /// Times that a log was damaged.
+    /// Number of log corruptions injected.
     damaged: u64,
-    /// Objects stored in the tier, and reads that went there.
+    /// Number of chunks stored in the tier.
     chunks: u64,
     tier_reads: u64,
-    /// Objects that were deleted there.
+    /// Number of objects deleted from the tier.
     deleted: u64,
-    /// How often chunks were made one.
+    /// Number of chunk merges.
     merged: u64,
 }
 
-/// Why a run has ended.
+/// Description of the violated invariant that ended a run.
 type Broken = String;
 
 impl Cluster {
@@ -386,7 +388,7 @@ impl Cluster {
             What::Stop => return Ok(()),
             _ if life != self.nodes[node].life && !matches!(what, What::Heard { .. }) => return Ok(()),
             _ if self.nodes[node].shard.is_none() => return Ok(()),
-            // A node that has begun again takes no link of one that it does not know.
+            // A restarted node rejects connections from nodes that are not in its configuration.
             What::Heard { from, .. } if !self.nodes[node].filter.is_member(from) => return Ok(()),
             _ if self.nodes[node].paused_until_us > self.now_us => {
                 let after_us = self.nodes[node].paused_until_us - self.now_us;
@@ -415,11 +417,11 @@ impl Cluster {
                 None => return Ok(()),
             },
             What::Heard { from, group, message, frames } => {
-                let message = PeerMessage::decode(&message).map_err(|_| "a message is none".to_owned())?;
+                let message = PeerMessage::decode(&message).map_err(|_| "failed to decode a peer message".to_owned())?;
                 Event::Peer { from, group, message, frames }
             }
             What::Restart | What::Stop | What::Act(_) | What::Fault | What::Grow | What::Resize | What::Operate => {
-                unreachable!("done above")
+                unreachable!("handled above")
             }
         };
         self.step(node, event)
@@ -428,18 +430,18 @@ impl Cluster {
     fn step(&mut self, node: usize, event: Event) -> Result<(), Broken> {
         let (now, is_end) = (self.now(node), matches!(event, Event::BurstEnd));
         if !is_end {
-            self.trace(node, "hears", &event);
+            self.trace(node, "receives", &event);
         }
         let mut effects = Effects::default();
         let Some(shard) = self.nodes[node].shard.as_mut() else { return Ok(()) };
         shard.step(now, event, &mut effects);
-        // It follows every other event, and looking at everything takes longer than most of them.
+        // Check only at the end of a burst. One follows every event, and the check costs more than most events.
         if is_end {
             shard.check();
         }
         let stats = shard.stats();
         if stats.peers_refused_total > 0 {
-            return Err(format!("node {node} refuses what an honest one says"));
+            return Err(format!("node {node} rejected a valid peer message"));
         }
         if stats.groups.has_lost_state && !self.runs_on_old_backup(node) {
             return Err(format!("node {node} detects lost state, but was not started from a backup"));
@@ -454,7 +456,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Proves that a term has one leader, and that the replicas of a group are the same after the same entry.
+    /// Verifies that each term has one leader, and that replicas have the same state after the same entry.
     fn compare(&mut self, node: usize) -> Result<(), Broken> {
         let Node { shard, applied, .. } = &mut self.nodes[node];
         let Some(shard) = shard else { return Ok(()) };
@@ -476,7 +478,7 @@ impl Cluster {
             let known = *self.digests.entry((replica.group, replica.applied_index)).or_insert(digest);
             if known != digest {
                 let (group, index) = (replica.group, replica.applied_index);
-                return Err(format!("node {node} has another state of {group:?} after entry {index}"));
+                return Err(format!("node {node} diverges from the other replicas of {group:?} after entry {index}"));
             }
         }
         Ok(())
@@ -484,10 +486,10 @@ impl Cluster {
 
     fn carry(&mut self, node: usize, mut effects: Effects) -> Result<(), Broken> {
         for effect in effects.drain().collect::<Vec<_>>() {
-            self.trace(node, "does", &effect);
+            self.trace(node, "emits", &effect);
             match Work::of(effect) {
                 Ok(Work::Tier(TierJob::Know(group, change))) => self.nodes[node].disk.known.apply(group, change),
-                // It takes its time.
+                // All other I/O completes asynchronously.
                 Ok(work) => self.begin(node, work),
                 Err(Effect::Reply { to, reply }) => self.reply(node, to, reply)?,
                 Err(Effect::PublishToken(change)) => self.show_token(node, change),
@@ -501,14 +503,14 @@ impl Cluster {
                 Err(Effect::SendPeer { to, group, message, frames }) => {
                     self.send(node, to, group, &message, Bytes::from(frames.concat()));
                 }
-                // No front here looks at basins or leaders.
+                // Simulated workers do not use published basins or leaders.
                 Err(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Groups do not know who leads another, so all nodes hear it.
+    /// Sends a group message to all nodes, because a group does not know the leader of another group.
     fn tell_all(&mut self, from: usize, to: GroupId, message: &GroupMessage) {
         for node in 0..self.nodes.len() {
             if self.nodes[node].hosts(to) && !self.is_cut(from, node) {
@@ -527,7 +529,7 @@ impl Cluster {
         self.counts.messages += 1;
         let me = self.nodes[from].config.voters.me;
         let to = self.nodes.iter().position(|node| node.config.voters.me == to && node.hosts(group));
-        // Whoever does not know a node refuses its links.
+        // A node rejects connections from unknown nodes.
         let is_heard = |to: &usize| !self.is_cut(from, *to) && self.accepts(from, *to);
         let Some(to) = to.filter(is_heard) else { return };
         let copies = if self.has_faults { self.rng.pick(&COPIES) } else { 1 };
@@ -549,10 +551,10 @@ impl Cluster {
             Work::Write { .. } => self.rng.between(60, 260),
             Work::Prepare { .. } => self.rng.between(1_000, 30_000),
             Work::Read { .. } | Work::ReadTable { .. } => self.rng.between(50, 400),
-            // So long that the one overtakes the other, and a crash finds it so.
+            // Sometimes slow enough that checkpoints and tables overtake each other, and a crash catches that state.
             Work::Checkpoint(_) | Work::Table(_) if may_dawdle && self.rng.one_in(20) => self.rng.below(1_000_000),
             Work::Checkpoint(_) | Work::Table(_) => self.rng.between(50, 3_000),
-            // Much happens meanwhile, now and then.
+            // A listing is sometimes slow enough to be stale when it completes.
             Work::Tier(TierJob::List(_)) => self.rng.between(1_000, 5_000_000),
             Work::Tier(_) => self.rng.between(1_000, 100_000),
         };
@@ -633,7 +635,7 @@ impl Cluster {
             15 => self.nodes[node].full_until_us = self.now_us + self.rng.between(100_000, 20_000_000),
             11 => self.replace(node),
             14 => self.damage(node),
-            // The operator says who leads.
+            // An operator command that moves leadership.
             12 | 13 if self.nodes[node].shard.is_some() => {
                 let (group, to) = (self.target(0).group, self.nodes[other].config.voters.me);
                 let order = match self.rng.below(3) {
@@ -655,7 +657,7 @@ impl Cluster {
                 self.soon(until_us - self.now_us, node, What::Stop);
                 return self.drain_process(node);
             }
-            // One way only.
+            // A one-way partition.
             6 => drop(self.cuts.insert((node, other), until_us)),
             7 => {
                 self.counts.pauses += 1;
@@ -668,7 +670,7 @@ impl Cluster {
     }
 }
 
-/// A shard that is alone, with segments so small that many are filled.
+/// Returns the configuration of a single-node shard with segments small enough that a run fills many.
 pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
     ShardConfig {
         shard: ShardId(0),
@@ -694,13 +696,13 @@ pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
 }
 
 fn small(number: u64) -> usize {
-    usize::try_from(number).expect("simulated things are small")
+    usize::try_from(number).expect("simulated values fit in usize")
 }
 
-/// Of a [`small_shard`].
+/// Segment size of a [`small_shard`].
 pub(crate) const SEGMENT_BYTES: u64 = 4 << 20;
-/// Of a message, mostly one arrives.
+/// Distribution of the number of times that a message is delivered.
 const COPIES: [u32; 20] = [1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 0, 2];
-/// Log between two checkpoints, of nodes that make none.
+/// Checkpoint interval, in log bytes, of nodes that never checkpoint.
 const NEVER: u64 = 1 << 40;
 const EPOCH_MS: u64 = 1_700_000_000_000;

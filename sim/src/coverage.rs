@@ -1,4 +1,5 @@
-//! Faults, the phases they can fall into, and which of both have met: the points a campaign must reach.
+//! Coverage tracking: fault kinds, the shard phases in which they can occur, and named points that a campaign must
+//! reach.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +12,10 @@ macro_rules! named {
         }
 
         impl $type {
-            /// All of them.
+            /// All variants.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// In words.
+            /// Returns the human-readable name.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -24,7 +25,7 @@ macro_rules! named {
 }
 
 named! {
-    /// What goes wrong.
+    /// A kind of injected fault.
     Fault {
         Kill, "kill";
         KillMidway, "kill-midway";
@@ -56,33 +57,33 @@ named! {
 }
 
 named! {
-    /// Where a shard is. It is in several phases at a time.
+    /// An activity of a shard. A shard can be in several phases at once.
     Phase {
         Idle, "idle";
         OneExtent, "one extent in flight";
         ManyExtents, "several extents in flight";
-        Unheard, "durable and not yet heard";
-        CheckpointBegun, "checkpoint begun";
+        Unheard, "durable but completion not yet delivered";
+        CheckpointBegun, "checkpoint started";
         CheckpointRows, "checkpoint rows";
         CheckpointCommit, "checkpoint commit";
         TableBuilding, "building a table";
         TablesMerging, "merging tables";
         TablesListing, "listing tables";
-        MakingSegment, "making a segment";
+        MakingSegment, "creating a segment";
         RecyclingSegment, "recycling a segment";
-        FirstExtent, "first extent of a life in flight";
+        FirstExtent, "first extent after a start in flight";
     }
 }
 
 named! {
-    /// Things that must happen sometimes, or the workload is blind to them.
+    /// An event that the workload must trigger at least sometimes in order to test it.
     Point {
-        LogFull, "an append is refused for a full log";
+        LogFull, "an append is rejected because the log is full";
         TierMerged, "chunks in the tier are merged";
-        WrittenThrough, "records of a Standard or Express stream are stored before their answer";
-        ThroughUnheard, "an append to a Standard stream is given up, since the tier does not answer";
-        TierBehind, "an append is refused since the tier has not taken enough";
-        Busy, "a reader is turned away";
+        WrittenThrough, "records of a Standard or Express stream are written through before their ack";
+        ThroughUnheard, "an append to a Standard stream times out waiting for the tier";
+        TierBehind, "an append is rejected because tier uploads are behind";
+        Busy, "a reader is rejected as busy";
         Poisoned, "a poisoned session drops an input";
         SeqMismatch, "a seq_num condition fails";
         TokenMismatch, "a fencing condition fails";
@@ -91,61 +92,61 @@ named! {
         DeviceRead, "a read goes to the device";
         TableRead, "a block of a table is read";
         TablesMerged, "tables are merged";
-        FramesMoved, "frames are moved elsewhere";
+        FramesMoved, "the cleaner moves frames";
         TierStored, "a chunk is stored in the tier";
         TierRead, "a read goes to the tier";
         TierDeleted, "an object of the tier is deleted";
-        Restored, "a log is made again from the tier";
+        Restored, "a log is restored from the tier";
         MemoryRead, "a read is served from memory";
         TrimmedRead, "a read begins at the trim point";
         Followed, "a follower is woken";
-        FollowClosed, "a follower is told of a deletion";
+        FollowClosed, "a follower is notified of a deletion";
         Expired, "records expire";
         EmptyDeleted, "an empty stream is deleted";
-        Recreated, "a name is given again";
+        Recreated, "a name is reused";
         BasinGone, "a basin is dropped and purged";
         Recycled, "a segment is recycled";
-        CheckpointDone, "a checkpoint is in force";
-        CheckpointFailed, "a checkpoint fails and a later one is made";
+        CheckpointDone, "a checkpoint completes";
+        CheckpointFailed, "a checkpoint fails and a later one succeeds";
         CopyMended, "recovery finds two copies of different checkpoints";
-        CopyUsed, "a checkpoint is damaged and its other copy is used";
-        TornEnd, "recovery cuts a torn end";
-        Overwritten, "another leader's entry takes the place of one that was not committed";
+        CopyUsed, "a checkpoint is corrupt and its other copy is used";
+        TornEnd, "recovery truncates a torn write";
+        Overwritten, "a new leader overwrites an uncommitted entry";
         RecoveredPlain, "recovery without a checkpoint";
         RecoveredCheckpoint, "recovery from a checkpoint";
-        IndefiniteFound, "an unanswered append is there after a crash";
-        IndefiniteGone, "an unanswered append is gone after a crash";
-        Deferred, "requests wait for room in the extent";
+        IndefiniteFound, "an unacknowledged append survives a crash";
+        IndefiniteGone, "an unacknowledged append is lost in a crash";
+        Deferred, "requests wait for space in the extent";
         LargeBatch, "a batch of more than half an extent";
-        DamageRefused, "damage is refused at start";
-        DamageRead, "damage is told to a reader";
-        DamageHarmless, "damage where nothing is needed is survived";
-        DamageTailUnseen, "the very last extent is lost and nothing on the disk can tell";
+        DamageRefused, "corruption makes recovery fail";
+        DamageRead, "corruption is reported to a reader";
+        DamageHarmless, "corruption of unneeded data is tolerated";
+        DamageTailUnseen, "the last extent is lost undetectably";
         Drained, "a node drains and stops";
-        LeaseGiven, "a lease is given";
-        LeaseHeld, "a lease is refused: somebody holds it";
-        LeaseLost, "a renewal or a release is refused: the lease is lost";
+        LeaseGiven, "a lease is granted";
+        LeaseHeld, "a lease is rejected because it is held";
+        LeaseLost, "a renewal or release is rejected because the lease is lost";
         LeaseRenewed, "a lease is renewed";
         LeaseChanged, "a lease is renewed with another duration";
-        LeaseReleased, "a lease is given back";
-        LeaseOvertaken, "a lease that ran out is taken by another";
-        LeaseFenced, "a foreign fence ends a lease";
-        LeaseFencedOut, "an append of an old holder is refused";
+        LeaseReleased, "a lease is released";
+        LeaseOvertaken, "an expired lease is acquired by another client";
+        LeaseFenced, "a fence by another client ends a lease";
+        LeaseFencedOut, "an append of a former holder is rejected";
         LeaseAppended, "an append of a holder is acknowledged";
-        LeaseAnew, "a lease runs anew after a restart and is renewed";
-        LeaseAnewOvertaken, "a lease runs anew after a restart, runs out and is taken";
-        LeaseBack, "a lease is there after a crash";
-        TokenExpired, "an access token that has expired gives its id to another";
-        BasinsFull, "a basin is refused: there are as many as may be";
-        TokenTaken, "an access token is refused: its id is taken";
-        OtherCipher, "a batch that is sealed otherwise is given back";
-        SealedAck, "a sealed batch is acknowledged";
-        SealedRead, "sealed records are read";
+        LeaseAnew, "a lease is renewed after a restart reset its timer";
+        LeaseAnewOvertaken, "a lease expires after a restart reset its timer and is acquired by another client";
+        LeaseBack, "a lease survives a crash";
+        TokenExpired, "the ID of an expired access token is reused";
+        BasinsFull, "a basin is rejected because of the basin limit";
+        TokenTaken, "an access token is rejected because its ID is taken";
+        OtherCipher, "a batch encrypted with another cipher is returned";
+        SealedAck, "an encrypted batch is acknowledged";
+        SealedRead, "encrypted records are read";
     }
 }
 
 impl Fault {
-    /// Mean interval in microseconds, before the swarm hurries it.
+    /// Returns the mean interval in microseconds, before swarm scaling.
     #[must_use]
     pub const fn mean_us(self) -> u64 {
         match self {
@@ -156,7 +157,7 @@ impl Fault {
             Self::ReadError | Self::ReadMisdirected | Self::ReadFlipped | Self::Rot => 15_000_000,
             Self::NoSpaceSegment | Self::NoSpaceCheckpoint | Self::NoSpaceTable => 30_000_000,
             Self::TierFails => 5_000_000,
-            // These go with crashes: the interval is not used.
+            // These faults accompany crashes, so they have no interval.
             Self::Torn
             | Self::DamageFlip
             | Self::DamageSector
@@ -169,19 +170,19 @@ impl Fault {
         }
     }
 
-    /// Whether it goes with a crash rather than by the clock.
+    /// Returns true if the fault accompanies a crash instead of occurring on a timer.
     #[must_use]
     pub const fn goes_with_a_crash(self) -> bool {
         self.mean_us() == 0
     }
 
-    /// Whether it can fall into this phase at all.
+    /// Returns true if the fault can occur in `phase`.
     #[must_use]
     pub const fn meets(self, phase: Phase) -> bool {
         let is_writing = !matches!(phase, Phase::Idle | Phase::Unheard);
         match self {
             Self::WriteError | Self::SyncError => is_writing,
-            // Something has to be on its way to be torn; so nothing is idle.
+            // A torn write needs an in-flight write, so the shard cannot be idle.
             Self::Torn => !matches!(phase, Phase::Idle),
             Self::NoSpaceSegment => !matches!(phase, Phase::Idle),
             Self::NoSpaceCheckpoint | Self::NoSpaceTable => !matches!(phase, Phase::Idle),
@@ -210,7 +211,7 @@ impl Fault {
     }
 }
 
-/// What has met.
+/// Counts of the faults, fault-phase pairs and points that were reached.
 #[derive(Debug, Clone, Default)]
 pub struct Coverage {
     faults: BTreeMap<Fault, u64>,
@@ -219,7 +220,7 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// A fault falls into these phases.
+    /// Records a fault that occurred in the given phases.
     pub fn fault(&mut self, fault: Fault, phases: &[Phase]) {
         *self.faults.entry(fault).or_default() += 1;
         for phase in phases {
@@ -227,12 +228,12 @@ impl Coverage {
         }
     }
 
-    /// A point is reached.
+    /// Records that a point was reached.
     pub fn point(&mut self, point: Point) {
         *self.points.entry(point).or_default() += 1;
     }
 
-    /// Adds what another run reached.
+    /// Merges the coverage of another run.
     pub fn add(&mut self, other: &Self) {
         for (fault, count) in &other.faults {
             *self.faults.entry(*fault).or_default() += count;
@@ -245,24 +246,24 @@ impl Coverage {
         }
     }
 
-    /// Faults by kind.
+    /// Returns the number of faults of each kind.
     pub fn faults(&self) -> impl Iterator<Item = (Fault, u64)> + '_ {
         self.faults.iter().map(|(fault, count)| (*fault, *count))
     }
 
-    /// All faults.
+    /// Returns the total number of faults.
     #[must_use]
     pub fn faults_count(&self) -> u64 {
         self.faults.values().sum()
     }
 
-    /// How often a point was reached.
+    /// Returns the number of times that a point was reached.
     #[must_use]
     pub fn reached(&self, point: Point) -> u64 {
         self.points.get(&point).copied().unwrap_or(0)
     }
 
-    /// Named points reached and all there are; and the names of those missed.
+    /// Returns the number of points reached, the total number of points, and the names of the missed points.
     #[must_use]
     pub fn summary(&self) -> (usize, usize, Vec<String>) {
         let mut missed = Vec::new();

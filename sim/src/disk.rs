@@ -1,4 +1,4 @@
-//! A shard's disk: files, what is on its way to them, and what a crash leaves of that.
+//! Simulated disk of a shard: its files, in-flight I/O, and the partial writes that a crash leaves behind.
 
 use std::collections::BTreeMap;
 
@@ -18,119 +18,119 @@ use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
 use crate::zones::Weather;
 
-/// Names work that was given to the disk.
+/// Identifies a job submitted to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WorkId(pub u64);
 
-/// Names a file, whatever name it has.
+/// Identifies a file independently of its name, like an inode number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FileId(u64);
 
-/// Work under way.
+/// An in-flight disk or tier job.
 #[derive(Debug, Clone)]
 pub(crate) enum Work {
-    /// An extent that is being written and synced.
+    /// Writes and syncs an extent.
     Write {
-        /// Its place.
+        /// Log position of the extent.
         lsn: Lsn,
-        /// Its file.
+        /// Target segment.
         segment: SegmentNo,
-        /// Where in the file.
+        /// Byte offset in the segment.
         offset: usize,
-        /// What.
+        /// Contents of the extent.
         bytes: Bytes,
     },
-    /// A piece of the log that is being read.
+    /// Reads a range of the log.
     Read {
-        /// Whose answer it is.
+        /// ID with which the result is delivered.
         id: LogReadId,
-        /// From which segment, as it was named when the read began.
+        /// Segment to read. Its file is resolved when the read starts.
         segment: SegmentNo,
-        /// From where in the file.
+        /// Byte offset in the segment.
         offset: usize,
-        /// How much.
+        /// Length in bytes.
         len: usize,
     },
-    /// A segment that is being made.
+    /// Prepares a segment.
     Prepare {
-        /// Its number.
+        /// Number of the new segment.
         segment: SegmentNo,
-        /// Whose file it takes.
+        /// Old segment whose file is reused, if any.
         recycled: Option<SegmentNo>,
-        /// Its first block.
+        /// First block of the segment.
         header: Bytes,
     },
-    /// A part of a checkpoint.
+    /// Writes a part of a checkpoint.
     Checkpoint(CheckpointPart),
-    /// Blocks of a table that are being read.
+    /// Reads blocks of an index table.
     ReadTable {
-        /// Whose answer it is.
+        /// ID with which the result is delivered.
         id: LogReadId,
-        /// Which.
+        /// Table to read.
         table: TableId,
-        /// From where in the file.
+        /// Byte offset in the table file.
         offset: usize,
-        /// How much.
+        /// Length in bytes.
         len: usize,
     },
-    /// Something about tables.
+    /// Builds, merges, lists or removes index tables.
     Table(TableJob),
-    /// Something about the tier.
+    /// Accesses the tier.
     Tier(TierJob),
 }
 
-/// What is on stable storage, and what is on its way there.
+/// The contents of stable storage, and the in-flight jobs.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
     segment_bytes: usize,
     files: BTreeMap<FileId, Vec<u8>>,
     names: BTreeMap<SegmentNo, FileId>,
-    /// Both copies.
+    /// Both copies of the checkpoint.
     checkpoints: [Option<Vec<u8>>; 2],
     making: Option<Vec<u8>>,
-    /// The list of tables, and all that have a file.
+    /// The table list. `tables` holds every table that has a file.
     list: Option<Vec<u8>>,
     tables: BTreeMap<TableId, Vec<u8>>,
-    /// In the memory of the process.
+    /// Rows of the next table, held in process memory.
     rows: Vec<Row>,
     work: BTreeMap<WorkId, (Work, Option<FileId>)>,
-    /// Sectors that arrived when their writer died, but were never synced, with what was there before.
+    /// Unsynced sectors that were written during a crash, with their previous contents.
     unsynced: Vec<(FileId, usize, Vec<u8>)>,
     last_id: u64,
     last_file: u64,
     pub(crate) tier: Bucket,
-    /// What the process knows to be in it.
+    /// The chunks that the process knows to be in the tier.
     pub(crate) known: Known,
 }
 
-/// What a crash does with the sectors that were under way.
+/// Selects which in-flight sectors survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tear {
-    /// Nothing arrived.
+    /// No sector is written.
     Nothing,
-    /// All arrived, though nobody was told.
+    /// All sectors are written, but the completion is never delivered.
     Everything,
-    /// Each sector by chance.
+    /// Each sector is written with probability one half.
     Some,
-    /// All but one sector of each write.
+    /// All but one sector of each write are written.
     AllButOne,
-    /// Each write wholly or not at all.
+    /// Each write is applied completely or not at all.
     WholeWrites,
 }
 
 impl Tear {
-    /// All of them.
+    /// All modes.
     pub(crate) const ALL: [Self; 5] = [Self::Nothing, Self::Everything, Self::Some, Self::AllButOne, Self::WholeWrites];
 }
 
 impl Disk {
-    /// An empty disk for segments of this size.
+    /// Creates an empty disk for segments of this size.
     #[must_use]
     pub(crate) fn new(segment_bytes: u64) -> Self {
         Self { segment_bytes: usize::try_from(segment_bytes).expect("segments fit memory"), ..Self::default() }
     }
 
-    /// Takes work.
+    /// Submits a job.
     pub(crate) fn begin(&mut self, work: Work) -> WorkId {
         self.last_id += 1;
         let file = match &work {
@@ -142,28 +142,29 @@ impl Disk {
         WorkId(self.last_id)
     }
 
-    /// The work under way.
+    /// Returns the in-flight jobs.
     pub(crate) fn under_way(&self) -> impl Iterator<Item = &Work> {
         self.work.values().map(|(work, _)| work)
     }
 
-    /// The first work under way of this kind.
+    /// Returns the first in-flight job that matches the predicate.
     pub(crate) fn find_work(&self, is_it: impl Fn(&Work) -> bool) -> Option<WorkId> {
         self.work.iter().find(|(_, (work, _))| is_it(work)).map(|(id, _)| *id)
     }
 
-    /// Extents under way.
+    /// Returns the number of in-flight extent writes.
     #[must_use]
     pub(crate) fn writes_count(&self) -> usize {
         self.under_way().filter(|w| matches!(w, Work::Write { .. })).count()
     }
 
-    /// Whether the failure to make this segment takes a recycled file with it: so it is with every second.
+    /// Returns true if a failure to prepare this segment also destroys the recycled file. That holds for every second
+    /// segment.
     pub(crate) const fn breaks(segment: SegmentNo) -> bool {
         segment.0.is_multiple_of(2)
     }
 
-    /// Gives up work whose failure is told: nothing of it happens. Of a recycled file see [`Disk::breaks`].
+    /// Fails a job without any effect, except on a recycled file: see [`Disk::loses_recycled_file`].
     pub(crate) fn fail(&mut self, id: WorkId) -> Option<Work> {
         let (work, _) = self.work.remove(&id)?;
         match &work {
@@ -184,14 +185,14 @@ impl Disk {
         Some(work)
     }
 
-    /// Gives up work that needs space, since there is none. Returns what the shard hears, or nothing when it needs none.
+    /// Fails a job with ENOSPC and returns the event for the shard. Returns `None` if the job needs no new space.
     pub(crate) fn run_out(&mut self, id: WorkId) -> Option<Event> {
         let event = Self::no_space(&self.work.get(&id)?.0)?;
         self.fail(id);
         Some(event)
     }
 
-    /// What a shard hears of work that there is no space for.
+    /// Returns the event that reports ENOSPC for a job, if the job needs new space.
     pub(crate) fn no_space(work: &Work) -> Option<Event> {
         let reason = "no space left on device (simulated)".to_owned();
         match work {
@@ -208,7 +209,7 @@ impl Disk {
         }
     }
 
-    /// Carries work out: from now on it is stable. A read returns its bytes.
+    /// Completes a job and makes its effect durable. For a read, also returns the bytes.
     pub(crate) fn finish(&mut self, id: WorkId) -> Option<(Work, Bytes)> {
         let (work, file) = self.work.remove(&id)?;
         let mut read = Bytes::new();
@@ -230,7 +231,7 @@ impl Disk {
                 let bytes = self.tables.get(table).and_then(|bytes| bytes.get(*offset..*offset + *len));
                 read = bytes.map(Bytes::copy_from_slice).unwrap_or_default();
             }
-            // What it comes to is asked for by `Disk::make` and `Disk::store`.
+            // `Disk::run_table_job` and `Disk::store` perform these jobs.
             Work::Table(_) | Work::Tier(_) => {}
         }
         Some((work, read))
@@ -250,7 +251,7 @@ impl Disk {
         self.files.get_mut(&file).expect("named files exist")[..header.len()].copy_from_slice(header);
     }
 
-    /// Carries out work on tables: from now on it is stable.
+    /// Performs a table job and makes its effect durable.
     pub(crate) fn make(&mut self, job: TableJob) -> TableDone {
         match job {
             TableJob::Rows(rows) => self.rows.extend(rows),
@@ -270,7 +271,7 @@ impl Disk {
                     bytes.extend(more);
                     Ok(())
                 });
-                let built = built.expect("tables of a disk without faults are whole");
+                let built = built.expect("tables on a fault-free disk are intact");
                 return self.put_table(built, bytes);
             }
             TableJob::List(list) => self.list = Some(list.to_vec()),
@@ -279,7 +280,7 @@ impl Disk {
         TableDone::Done
     }
 
-    /// Makes chunks and stores them.
+    /// Builds the chunks of an upload job and stores them.
     pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
         cut.one_by_one(|cut| {
             let (stored, object) = self.cut(cut)?;
@@ -290,7 +291,7 @@ impl Disk {
         })
     }
 
-    /// Makes a chunk.
+    /// Builds one chunk.
     pub(crate) fn cut(&self, cut: &Cut) -> Result<(Stored, Vec<u8>), String> {
         self.cut_with(cut, PACKING)
     }
@@ -333,12 +334,12 @@ impl Disk {
         };
         let (stored, object) = cut.perform(packing, block, log)?;
         if let Some(following) = cut.following(packing, block)?.filter(|_| stored.damaged.is_none()) {
-            assert_eq!(following.after, stored.next, "a chunk ends where the next one was to begin");
+            assert_eq!(following.after, stored.next, "a chunk must end where the next one is planned to start");
         }
         Ok((stored, object))
     }
 
-    /// A disk with nothing but a log that was made from a tier.
+    /// Creates a disk that contains only a log restored from a tier.
     pub(crate) fn restored(segment_bytes: u64, tier: Bucket, log: RestoredLog) -> Self {
         let mut disk = Self { tier, ..Self::new(segment_bytes) };
         log.segments.iter().for_each(|(segment, begins)| disk.put_segment(*segment, None, begins));
@@ -348,7 +349,7 @@ impl Disk {
         disk
     }
 
-    /// Frames out of the tier.
+    /// Reads frames from the tier.
     pub(crate) fn read_tier(&self, wanted: Wanted) -> Result<Proved, Failure> {
         Proved::find(&self.tier.chunks, &self.known, wanted)
     }
@@ -362,13 +363,13 @@ impl Disk {
         }))
     }
 
-    /// Files of tables that are not in force are removed at start; before that another list may come in force.
+    /// Performs the startup cleanup of tables: installs a new table list if given, and removes inactive table files.
     pub(crate) fn keep_tables(&mut self, relist: Option<Vec<u8>>, tables: &[TableId]) {
         self.list = relist.or(self.list.take());
         self.tables.retain(|id, _| tables.contains(id));
     }
 
-    /// Blocks of a table; empty when there are none.
+    /// Returns a byte range of a table, or an empty slice if the range does not exist.
     #[must_use]
     pub(crate) fn table_bytes(&self, table: TableId, offset: usize, len: usize) -> &[u8] {
         self.tables.get(&table).and_then(|bytes| bytes.get(offset..offset + len)).unwrap_or_default()
@@ -392,7 +393,7 @@ impl Disk {
         }
     }
 
-    /// Everything in the file of this segment is on stable storage.
+    /// Syncs the file of a segment.
     pub(crate) fn sync(&mut self, segment: SegmentNo) {
         if let Some(file) = self.names.get(&segment) {
             self.synced(*file);
@@ -403,9 +404,10 @@ impl Disk {
         self.unsynced.retain(|(other, ..)| *other != file);
     }
 
-    /// Power is lost, or the process is killed: what was under way arrives as `tear` and chance say. What arrived in an
-    /// earlier crash and was not synced since is lost: this time it is the power. Returns how many sectors arrived, and
-    /// how many did not.
+    /// Simulates a power loss or a process kill. `tear` selects which in-flight sectors are written.
+    ///
+    /// Sectors from an earlier crash that were never synced are lost now, as in a power loss. Returns the numbers of
+    /// sectors written and lost.
     pub(crate) fn crash(&mut self, tear: Tear, rng: &mut Rng) -> (u64, u64) {
         let (mut kept, mut lost) = (0, 0);
         for (file, at, before) in std::mem::take(&mut self.unsynced).into_iter().rev() {
@@ -438,7 +440,8 @@ impl Disk {
                     }
                 }
                 Work::Prepare { segment, recycled, header } => match rng.below(3) {
-                    // Untouched; or the old name is gone and the new one not there; or done.
+                    // Nothing happened; or the old name is gone and the new one does not exist yet; or the job
+                    // completed.
                     0 => {}
                     1 => {
                         if let Some(file) = recycled.and_then(|old| self.names.remove(&old)) {
@@ -456,9 +459,9 @@ impl Disk {
                     };
                     self.put_checkpoint(part, arrived);
                 }
-                // A table that no list names, or a list that has just taken the place of the one before.
+                // This leaves a table that no list references, or a list that has just replaced the previous one.
                 Work::Table(job) if rng.percent(50) => drop(self.make(job.clone())),
-                // An object that nobody hears of.
+                // This leaves objects whose upload is never reported.
                 Work::Tier(TierJob::Store(cut)) => self.store_some(cut, rng),
                 Work::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
                     drop(self.tier.write_through(job, Weather::Rough))
@@ -470,42 +473,42 @@ impl Disk {
         (kept, lost)
     }
 
-    /// What a process had in memory is gone, and a checkpoint that it had not ended.
+    /// Discards process memory and any incomplete checkpoint.
     pub(crate) fn forget(&mut self) {
         self.known = Known::default();
         self.rows.clear();
         self.making = None;
     }
 
-    /// How many segments have a file.
+    /// Returns the number of segment files.
     #[must_use]
     pub(crate) fn segments_count(&self) -> u64 {
         self.names.len() as u64
     }
 
-    /// Whether a segment has a file.
+    /// Returns true if the segment has a file.
     #[must_use]
     pub(crate) fn has(&self, segment: SegmentNo) -> bool {
         self.names.contains_key(&segment)
     }
 
-    /// The bytes of a segment, to damage them.
+    /// Returns the bytes of a segment, for injecting corruption.
     pub(crate) fn bytes_mut(&mut self, segment: SegmentNo) -> Option<&mut [u8]> {
         let file = self.names.get(&segment)?;
         self.files.get_mut(file).map(Vec::as_mut_slice)
     }
 
-    /// Both copies of the checkpoint in force, to damage them.
+    /// Returns both copies of the active checkpoint, for injecting corruption.
     pub(crate) const fn checkpoints_mut(&mut self) -> &mut [Option<Vec<u8>>; 2] {
         &mut self.checkpoints
     }
 
-    /// Makes the other copy of the checkpoint anew from this one.
+    /// Repairs the other copy of the checkpoint from the copy that recovery used.
     pub(crate) fn mend(&mut self, used: CheckpointCopy) {
         self.checkpoints[used.other() as usize] = self.checkpoints[used as usize].clone();
     }
 
-    /// Takes the name of a segment away, as if its file were lost; returns what [`Disk::give_back`] wants.
+    /// Unlinks a segment as if its file were lost. [`Disk::unhide`] takes the result.
     pub(crate) fn hide(&mut self, segment: SegmentNo) -> Option<Hidden> {
         self.names.remove(&segment).map(|file| Hidden(segment, file))
     }
@@ -516,7 +519,7 @@ impl Disk {
     }
 }
 
-/// A file without its name.
+/// The file of a hidden segment.
 #[derive(Debug)]
 pub(crate) struct Hidden(SegmentNo, FileId);
 
@@ -543,13 +546,13 @@ impl LogImage for Disk {
     }
 }
 
-/// The streams in a chunk.
+/// Lists the streams in a chunk.
 pub(crate) fn look_in(tier: &Memory, chunk: (GroupId, &Chunk), after: Option<StreamId>) -> Result<Looked, String> {
     let looked = tier.streams_of(chunk, after, LOOKED_MAX);
     looked.map(|(streams, has_more)| Looked { streams, has_more }).map_err(|failure| failure.to_string())
 }
 
-/// Makes one chunk of several, and puts it beside them.
+/// Merges several chunks and stores the result, keeping the originals.
 pub(crate) fn merge_in(tier: &mut Memory, merge: &Merge) -> Result<Chunk, String> {
     let whole = |chunk: &Chunk| tier.part(merge.group, chunk.id, 0..chunk.bytes).map_err(|failure| failure.to_string());
     let objects = merge.chunks.iter().map(whole).collect::<Result<Vec<_>, _>>()?;
@@ -558,9 +561,9 @@ pub(crate) fn merge_in(tier: &mut Memory, merge: &Merge) -> Result<Chunk, String
     Ok(chunk)
 }
 
-/// Streams in a chunk that are told at once.
+/// Page size for listing the streams in a chunk.
 const LOOKED_MAX: usize = 3;
-/// What a device writes wholly or not at all.
+/// Unit of atomic writes of a device.
 pub(crate) const SECTOR_BYTES: usize = 512;
 
 #[cfg(test)]
@@ -571,7 +574,7 @@ mod tests {
         let mut disk = Disk::new(16 << 10);
         let header = Bytes::from(vec![1; 4096]);
         let made = disk.begin(Work::Prepare { segment: SegmentNo(1), recycled: None, header });
-        disk.finish(made).expect("begun");
+        disk.finish(made).expect("the job was submitted");
         let bytes = Bytes::from(vec![2; 4096]);
         let id = disk.begin(Work::Write { lsn: Lsn(0), segment: SegmentNo(1), offset: 4096, bytes });
         (disk, id)
@@ -581,7 +584,7 @@ mod tests {
     fn a_write_is_on_the_disk_when_it_is_finished_and_not_before() {
         let (mut disk, id) = disk_with_a_write();
         assert_eq!(disk.bytes(SegmentNo(1))[4096], 0);
-        disk.finish(id).expect("begun");
+        disk.finish(id).expect("the job was submitted");
         assert_eq!(disk.bytes(SegmentNo(1))[4096..8192], [2; 4096]);
     }
 
@@ -611,13 +614,13 @@ mod tests {
     #[test]
     fn a_recycled_file_keeps_its_bytes_and_a_read_under_way_keeps_its_file() {
         let (mut disk, id) = disk_with_a_write();
-        disk.finish(id).expect("begun");
+        disk.finish(id).expect("the job was submitted");
         let read = disk.begin(Work::Read { id: LogReadId(1), segment: SegmentNo(1), offset: 4096, len: 4096 });
         let header = Bytes::from(vec![3; 4096]);
         let made = disk.begin(Work::Prepare { segment: SegmentNo(2), recycled: Some(SegmentNo(1)), header });
-        disk.finish(made).expect("begun");
+        disk.finish(made).expect("the job was submitted");
         assert_eq!(disk.segments(), [SegmentNo(2)]);
         assert_eq!(disk.bytes(SegmentNo(2))[4095..4097], [3, 2]);
-        assert_eq!(disk.finish(read).expect("begun").1[0], 2);
+        assert_eq!(disk.finish(read).expect("the job was submitted").1[0], 2);
     }
 }

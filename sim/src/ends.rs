@@ -1,4 +1,4 @@
-//! Work of a shard whose tier others share, from the effect that begins it to the event that tells of its end.
+//! Conversion of effects into disk and tier jobs, and of completed jobs into events, for shards that share a tier.
 
 use bytes::Bytes;
 use engine::event::{Effect, Event, LogReadId, Proved, ReadFailure, TierDone, TierJob};
@@ -7,12 +7,13 @@ use crate::bucket::{Bucket, SLOW_DOWN};
 use crate::disk::{Disk, Work, look_in, merge_in};
 use crate::zones::Weather;
 
-/// A bucket refuses, or has done it and does not say so: of several chunks with the second one if this is true, else with the first.
+/// An injected bucket failure: the request is rejected, or it succeeds but its response is lost. In an upload of
+/// several chunks, `Some(true)` fails the second chunk and `Some(false)` the first.
 pub(crate) type Mishap = Option<bool>;
 
 impl Work {
-    /// What an effect gives a disk or a bucket to do; or the effect, if it is for others.
-    #[expect(clippy::result_large_err, reason = "it is given back whole")]
+    /// Converts an effect into a disk or tier job. Any other effect is returned unchanged.
+    #[expect(clippy::result_large_err, reason = "the effect is returned unchanged")]
     pub(crate) fn of(effect: Effect) -> Result<Self, Effect> {
         let small = |offset: u64| usize::try_from(offset).expect("simulated files are small");
         Ok(match effect {
@@ -42,7 +43,7 @@ impl Work {
 }
 
 impl Disk {
-    /// What a shard hears of work that is [finished](Disk::finish), if anything. What is asked of the tier is done now.
+    /// Returns the event, if any, for a [finished](Disk::finish) job. Tier jobs are performed at this point.
     pub(crate) fn told(&mut self, (work, read): (Work, Bytes), tier: &mut Bucket, mishap: Mishap) -> Option<Event> {
         let came = |id: LogReadId, len: usize| {
             let result = if read.len() == len { Ok(read) } else { Err(ReadFailure::Device("no such file".to_owned())) };
@@ -58,7 +59,7 @@ impl Disk {
         })
     }
 
-    /// Does something to its files at once, of which nobody hears.
+    /// Applies a job to the files immediately, without a completion event.
     pub(crate) fn perform(&mut self, work: Work) {
         let id = self.begin(work);
         if let Some((Work::Table(job), _)) = self.finish(id) {
@@ -70,7 +71,7 @@ impl Disk {
         let fails = mishap.is_some();
         Some(match job {
             TierJob::Store(cut) => {
-                // One of them is there, and nobody was told; nor of those behind it.
+                // One chunk is stored but reported as failed, and the chunks after it are not reported either.
                 let unheard = mishap.map(|is_second| cut.id.number + u32::from(is_second));
                 let all = cut.one_by_one(|cut| {
                     let (stored, object) = self.cut(cut)?;
@@ -110,12 +111,12 @@ impl Disk {
                 TierDone::Written(unless(fails, Ok(())))
             }
             TierJob::Probe => TierDone::Probed(engine::event::BucketAccess { tier: !fails, express: true }),
-            TierJob::Know(..) => unreachable!("that is no work"),
+            TierJob::Know(..) => unreachable!("chunk list updates are not jobs"),
         })
     }
 }
 
-/// What a bucket answers, which may refuse, or have done it and not said so.
+/// Replaces a result with a bucket error if `fails` is set. The operation may still have taken effect.
 fn unless<T>(fails: bool, result: Result<T, String>) -> Result<T, String> {
     if fails { Err(SLOW_DOWN.into()) } else { result }
 }

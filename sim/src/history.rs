@@ -1,8 +1,10 @@
-//! The black-box history of streams: what their clients asked and were told, in the order one observer saw it; and
-//! [`check`], which says whether a linearizable stream could have answered so.
+//! Black-box client histories and their linearizability checker.
 //!
-//! Nothing in here waits, reads a clock or draws a random number. Drivers record, live or simulated; whoever wants a
-//! second opinion exports with [`write_jsonl`].
+//! A history records the requests and responses of a stream's clients, in the order in which one observer saw them.
+//! [`check`] decides whether a linearizable stream could have produced it.
+//!
+//! This module never blocks, reads a clock or uses randomness. Live and simulated drivers both record histories, and
+//! [`write_jsonl`] exports them for an independent checker.
 
 mod bodies;
 mod check;
@@ -19,30 +21,31 @@ pub use check::{Summary, check};
 pub use jsonl::{chain, write_jsonl};
 pub use violation::{Rule, Violation};
 
-/// Histories of streams by the name of their incarnation: a stream that is deleted and made again begins a new one.
+/// Stream histories by incarnation name. A stream that is deleted and recreated starts a new history.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     streams: BTreeMap<String, StreamHistory>,
 }
 
 impl History {
-    /// The history of one incarnation; empty when nothing was recorded yet.
+    /// Returns the history of one incarnation, creating an empty one if necessary.
     pub fn stream(&mut self, incarnation: &str) -> &mut StreamHistory {
         if !self.streams.contains_key(incarnation) {
             self.streams.insert(incarnation.to_owned(), StreamHistory::default());
         }
-        self.streams.get_mut(incarnation).expect("made above")
+        self.streams.get_mut(incarnation).expect("inserted above")
     }
 
-    /// All incarnations by name.
+    /// Returns all incarnations, sorted by name.
     pub fn streams(&self) -> impl Iterator<Item = (&str, &StreamHistory)> {
         self.streams.iter().map(|(name, stream)| (name.as_str(), stream))
     }
 
-    /// Checks each incarnation by itself: linearizability of the whole is that of its parts.
+    /// Checks each incarnation separately, which suffices because linearizability is compositional.
     ///
     /// # Errors
-    /// The first violation of the first incarnation that has one, with the incarnation's name.
+    ///
+    /// Returns the first violation found, with the name of its incarnation.
     pub fn check(&self) -> Result<Summary, (String, Box<Violation>)> {
         let mut total = Summary::default();
         for (name, stream) in self.streams() {
@@ -52,28 +55,30 @@ impl History {
     }
 }
 
-/// What clients did with one incarnation of a stream, from its first record on: it was empty, without a fencing token and
-/// untrimmed when the history began, and nobody wrote to it who is not recorded here.
+/// The client operations on one incarnation of a stream.
 ///
-/// The recorder promises:
-/// - An operation is one attempt. A request that is sent again is another operation.
-/// - No two records in the history have the same body. Bodies of commands may repeat (a cleared token, a trim); then a
-///   batch that needs to be recognized carries an ordinary record as well.
-/// - `start` was called before the request left, `finish` after the answer came.
-/// - Records go away by trim commands of recorded appends only, not by age.
+/// The stream must be empty, unfenced and untrimmed when the history starts, and every writer must be recorded. The
+/// recorder also guarantees:
+///
+/// - An operation is one attempt. A retry is a separate operation.
+/// - No two records have the same body. Command bodies may repeat (a cleared token, a trim), so a command batch that
+///   must be identifiable also carries an ordinary record.
+/// - `start` is called before the request is sent, and `finish` after the response is received.
+/// - Records are removed only by the trim commands of recorded appends, never by retention.
 #[derive(Debug, Clone, Default)]
 pub struct StreamHistory {
-    /// By the time of their start.
+    /// Operations in start order.
     ops: Vec<Op>,
-    /// Number of starts and finishes so far: the time of the next one.
+    /// Logical clock: the number of starts and finishes so far.
     now: u64,
 }
 
 impl StreamHistory {
-    /// Records that `client` begins an operation.
+    /// Records that `client` starts an operation.
     ///
     /// # Panics
-    /// At an append without records, and beyond 2³² - 1 operations.
+    ///
+    /// Panics on an append without records, and beyond 2³² - 1 operations.
     pub fn start(&mut self, client: u64, call: Call) -> OpId {
         if let Call::Append(append) = &call {
             assert!(!append.bodies.is_empty(), "a batch has at least one record");
@@ -84,10 +89,12 @@ impl StreamHistory {
         id
     }
 
-    /// Records what came of an operation. One that is never finished may have had its effect, or have it at any later time.
+    /// Records the outcome of an operation. An operation that is never finished may take effect at any time after its
+    /// start.
     ///
     /// # Panics
-    /// When the operation has finished already, or is of a kind that has no such outcome.
+    ///
+    /// Panics if the operation has already finished, or if the outcome does not match its kind.
     pub fn finish(&mut self, op: OpId, outcome: Outcome) {
         let op = &mut self.ops[op.index()];
         assert!(op.finished.is_none(), "an operation finishes once");
@@ -96,13 +103,13 @@ impl StreamHistory {
         self.now += 1;
     }
 
-    /// All operations by the time of their start.
+    /// Returns all operations in start order.
     #[must_use]
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// One of them.
+    /// Returns the operation with this ID.
     #[must_use]
     pub fn op_of(&self, id: OpId) -> &Op {
         self.op(id)
@@ -113,7 +120,7 @@ impl StreamHistory {
     }
 }
 
-/// Number of an operation within its stream's history, in the order of starts.
+/// Index of an operation in its stream's history, in start order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpId(u32);
 
@@ -123,7 +130,7 @@ impl OpId {
     }
 }
 
-/// One attempt of one client. Times are positions in the stream's one list of starts and finishes.
+/// One attempt by one client. Times are positions in the stream's single sequence of starts and finishes.
 #[derive(Debug, Clone)]
 pub struct Op {
     id: OpId,
@@ -134,19 +141,19 @@ pub struct Op {
 }
 
 impl Op {
-    /// What was asked.
+    /// Returns the request.
     #[must_use]
     pub const fn call(&self) -> &Call {
         &self.call
     }
 
-    /// What was answered; `None` while, or when for ever, nobody knows.
+    /// Returns the outcome, or `None` if the operation has not finished and possibly never will.
     #[must_use]
     pub fn outcome(&self) -> Option<&Outcome> {
         self.finished.as_ref().map(|(_, outcome)| outcome)
     }
 
-    /// The append, unless it certainly wrote nothing.
+    /// Returns the append unless it definitely wrote nothing.
     fn append_that_may_be(&self) -> Option<&Append> {
         match (&self.call, self.outcome()) {
             (Call::Append(_), Some(Outcome::Refused(_))) | (Call::Read { .. } | Call::CheckTail, _) => None,
@@ -163,17 +170,17 @@ impl Op {
     }
 }
 
-/// What a client asks of a stream.
+/// A client request to a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     /// Append a batch.
     Append(Append),
-    /// Read from this sequence number on.
+    /// Read records.
     Read {
-        /// The first sequence number that is wanted.
+        /// First sequence number to read.
         from: u64,
     },
-    /// Ask for the tail.
+    /// Query the tail.
     CheckTail,
 }
 
@@ -191,20 +198,20 @@ impl Call {
 /// A batch and its conditions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Append {
-    /// One for each record, in order; commands included.
+    /// Body hash of each record in order, including commands.
     pub bodies: Vec<BodyHash>,
-    /// The tail that the append demands.
+    /// Expected tail, if any.
     pub match_seq_num: Option<u64>,
-    /// The fencing token that the append demands. A stream starts with the empty one.
+    /// Expected fencing token, if any. A stream starts with the empty token.
     pub fencing_token: Option<String>,
-    /// The token that is in force once the batch is in: that of its last fence command.
+    /// Token set by the last fence command in the batch, if any.
     pub sets_fencing_token: Option<String>,
-    /// The highest sequence number that a trim command in the batch asks to keep first.
+    /// Highest trim point of any trim command in the batch.
     pub trims_to: Option<u64>,
 }
 
 impl Append {
-    /// A batch without conditions and commands.
+    /// Creates a batch without conditions or commands.
     #[must_use]
     pub fn of(bodies: impl IntoIterator<Item = BodyHash>) -> Self {
         Self { bodies: bodies.into_iter().collect(), ..Self::default() }
@@ -215,77 +222,77 @@ impl Append {
     }
 }
 
-/// What an operation came to.
+/// The outcome of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The append was acknowledged.
     Appended(Ack),
     /// A definite failure: the append wrote nothing and never will.
     Refused(Refusal),
-    /// An indefinite failure: the append may have written, or write at any later time, all of its batch or nothing.
+    /// An indefinite failure: the whole batch may have been written, may be written later, or may never be written.
     Unknown,
-    /// The read got an answer.
+    /// The read succeeded.
     Read(ReadAnswer),
-    /// The check-tail got this tail.
+    /// The check-tail returned this tail.
     Tail(u64),
-    /// A read or check-tail got no answer, or an error. It says nothing about the stream.
+    /// A read or check-tail failed or got no response. This implies nothing about the stream.
     Failed,
 }
 
-/// Where an acknowledged batch is.
+/// The position of an acknowledged batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ack {
-    /// Sequence number of its first record.
+    /// Sequence number of the first record.
     pub start: u64,
-    /// Sequence number behind its last record.
+    /// Sequence number after the last record.
     pub end: u64,
-    /// The stream's tail when the ack was given, when told.
+    /// Tail of the stream at the time of the ack, if reported.
     pub tail: Option<u64>,
 }
 
-/// Why an append was refused.
+/// The reason why an append was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// The tail was another than the append demanded.
+    /// The tail differed from `match_seq_num`.
     SeqNumMismatch {
-        /// The tail, as told.
+        /// The reported tail.
         actual: u64,
     },
-    /// The fencing token was another than the append demanded.
+    /// The stream's fencing token differed from the expected one.
     FencingTokenMismatch {
-        /// The token in force, as told.
+        /// The reported token.
         actual: String,
     },
-    /// Anything else; the text is for people.
+    /// Any other reason, as human-readable text.
     Other(String),
 }
 
-/// Records, and how far they go. A reader that makes several requests in a row may record them as one read.
+/// The result of a read. A reader may record several consecutive requests as one read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadAnswer {
-    /// In the order they came.
+    /// Records in the order received.
     pub records: Vec<Seen>,
-    /// The tail, when told; not the end of the records, which may be that of a limit.
+    /// The tail, if reported. It can exceed the end of `records` when a limit applied.
     pub tail: Option<u64>,
 }
 
-/// A record as a reader saw it.
+/// A record as returned to a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// Its sequence number.
+    /// Sequence number.
     pub seq_num: u64,
-    /// Its timestamp.
+    /// Timestamp.
     pub timestamp: u64,
-    /// Hash of its body.
+    /// Hash of the body.
     pub body: BodyHash,
 }
 
-/// XXH3-64 of a record's body: stands for the body everywhere in a history.
+/// XXH3-64 of a record's body. Histories store this instead of the body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BodyHash(pub u64);
 
 impl BodyHash {
-    /// Hash of `body`.
+    /// Returns the hash of `body`.
     #[must_use]
     pub fn of(body: &[u8]) -> Self {
         Self(xxhash_rust::xxh3::xxh3_64(body))

@@ -1,4 +1,6 @@
-//! The simulator: real shards over simulated disks, clocks and clients, out of one seed; and the checker of histories.
+//! Deterministic simulation testing: real shards run on simulated disks, clocks and clients, all driven by one seed.
+//!
+//! The crate also contains the linearizability checker for client histories.
 
 mod attempts;
 mod bucket;
@@ -39,7 +41,7 @@ pub use world::{Counts, World};
 mod tests {
     use super::*;
 
-    /// The meta test: without it a seed would mean nothing.
+    /// Determinism is what makes a seed reproducible.
     #[test]
     fn the_same_seed_is_the_same_bytes() {
         for seed in [3, 4] {

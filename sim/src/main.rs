@@ -1,14 +1,14 @@
-//! The simulator alone: the same as `millrace sim`, built without the server.
+//! Standalone simulator binary: the same as `millrace sim`, but built without the server.
 
 use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Extents of all sizes come and go with every commit.
+/// Every commit allocates and frees extents of varying sizes.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Real shards over simulated disks, clocks and clients.
+/// Run real shards on simulated disks, clocks and clients.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Cli {

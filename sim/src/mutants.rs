@@ -1,7 +1,6 @@
-//! The test of the simulator itself: each bug of `model::mutation` is switched on, and some seed must break a rule.
+//! Mutation testing of the simulator: each bug in `model::mutation` is enabled in turn, and some seed must detect it.
 //!
-//! A seed counts only if the code without the bug lives through it. So what is told as caught is caught by the bug, and
-//! the control run is the same seeds over the same code.
+//! A seed counts only if it passes without the bug. This control run ensures that the planted bug caused the violation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,37 +21,37 @@ use crate::run::{Outcome, catch_panics, run};
 use crate::violation::{Rule, Violation};
 use crate::{classes, cluster, restore};
 
-/// Settings of `millrace-sim` that only the feature `mutations` has.
+/// Options of `millrace-sim` that require the `mutations` feature.
 #[derive(Debug, Clone, Args)]
 pub struct MutantArgs {
-    /// Switch this planted bug on; `list` shows all
+    /// Enable this planted bug, or print all names with `list`
     #[arg(long, value_name = "NAME")]
     pub mutant: Option<String>,
-    /// Run seeds against every planted bug until each is caught, and print the table
+    /// Run seeds against every planted bug until each is caught, and print the result table
     #[arg(long, conflicts_with = "mutant")]
     pub mutants: bool,
-    /// Like --mutants, but only as many seeds as the table of this file lets expect, times 4: a bug that needs more fails
+    /// Like --mutants, but fail if a bug needs more than 4 times the seeds recorded in this file's table
     #[arg(long, value_name = "FILE", conflicts_with_all = ["mutant", "mutants"])]
     pub mutants_quick: Option<PathBuf>,
-    /// Only these planted bugs, by comma
+    /// Test only these planted bugs (comma-separated)
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// A planted bug that lives through so many seeds is told as missed
+    /// Report a planted bug as missed after this many seeds
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub seeds_max: u64,
-    /// Simulated minutes of each seed
+    /// Simulated minutes per seed
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub mutant_minutes: u64,
-    /// Give up on a planted bug, as missed, after so many real seconds
+    /// Report a planted bug as missed after this many seconds of real time
     #[arg(long, value_name = "SECONDS", default_value_t = 3_600)]
     pub seconds_max: u64,
-    /// Planted bugs tried at a time: `--jobs` of the simulator
+    /// Number of planted bugs to test in parallel. Set from the simulator's `--jobs`.
     #[arg(skip = 1usize)]
     pub jobs: usize,
-    /// Begin with the planted bug at this position, counted round and round: a quick run has no time for all of them
+    /// Start with the planted bug at this index, wrapping around, so that time-limited runs cover different bugs
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub first: usize,
-    /// Put the table between the two markers of this file
+    /// Write the result table between the two markers in this file
     #[arg(long, value_name = "FILE")]
     pub write: Option<PathBuf>,
 }
@@ -63,8 +62,9 @@ impl MutantArgs {
     }
 }
 
-/// Runs what the settings say of planted bugs. `None` when the run that was asked for goes on, maybe with a bug in it.
-/// `within` is the time box of the quick run, in seconds: bugs that were not caught by then were not tried.
+/// Handles the planted-bug options. Returns `None` if the normal simulation should run, possibly with a bug enabled.
+///
+/// `within` is the time limit of the quick run, in seconds. Bugs not caught by then count as not tried.
 #[must_use]
 pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCode> {
     match (&args.mutant, &args.mutants_quick) {
@@ -77,7 +77,7 @@ pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCod
                 PLANTED.get_or_init(|| mutation);
                 None
             }
-            None => Some(told(&format!("there is no planted bug `{name}`: `--mutant list` shows them"))),
+            None => Some(told(&format!("unknown planted bug `{name}`; run with `--mutant list` to see the valid names"))),
         },
         (None, Some(file)) => Some(quick(args, file, within)),
         (None, None) if args.mutants => Some(table(args)),
@@ -85,10 +85,10 @@ pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCod
     }
 }
 
-/// The bug that runs of this process have, if one was asked for.
+/// The bug enabled for all runs of this process, if any.
 static PLANTED: OnceLock<Mutation> = OnceLock::new();
 
-/// Gives the shards of this thread the bug that was asked for.
+/// Enables the selected bug for the shards on this thread.
 pub(crate) fn plant() {
     choose(PLANTED.get().copied());
 }
@@ -102,28 +102,28 @@ fn named(name: &str) -> Option<Mutation> {
     Mutation::ALL.iter().find(|m| m.name() == name).copied()
 }
 
-/// How a planted bug was caught.
+/// Details of the run that caught a planted bug.
 #[derive(Debug, Clone)]
 struct Caught {
-    /// Seeds from 1 on, the one that caught it included.
+    /// Number of seeds tried, starting at 1 and including the one that caught the bug.
     seeds: u64,
     simulated_us: u64,
     rule: Rule,
     what: String,
 }
 
-/// What a bug's runs came to.
+/// The result of testing one planted bug.
 #[derive(Debug, Clone)]
 enum Verdict {
     Caught(Caught),
     Missed {
         seeds: u64,
     },
-    /// The time was over before it was caught or missed.
+    /// Time ran out before the bug was caught or missed.
     Untried,
 }
 
-/// A seed, and what it is run as.
+/// A seed and the scenario to run it in.
 type Seed = (u64, Stage);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,7 +137,7 @@ enum Stage {
 }
 
 impl Stage {
-    /// Where a bug can be seen.
+    /// Returns the scenario that can reveal the bug.
     const fn of(mutation: Mutation) -> Self {
         let has_tier = mutation.is_of_tier();
         if matches!(mutation, Mutation::RemovedNodeNotFenced | Mutation::ConfigurationsNotCompared) {
@@ -160,7 +160,7 @@ impl Stage {
     }
 }
 
-/// Runs seeds, with the memory of which of them the code without a bug does not live through.
+/// Runs seeds, and caches the results of the control runs.
 #[derive(Debug)]
 struct Bench {
     minutes: u64,
@@ -172,7 +172,7 @@ impl Bench {
         Self { minutes, control: Mutex::new(BTreeMap::new()) }
     }
 
-    /// How long it lived, and what it broke.
+    /// Runs one seed. Returns the simulated time and the violation, if any.
     fn run(&self, (seed, stage): Seed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
         choose(mutation);
         let lived = match stage {
@@ -209,12 +209,12 @@ impl Bench {
         lived
     }
 
-    /// What the code without a bug breaks in this seed.
+    /// Returns the violation that this seed produces without a planted bug, if any.
     fn control(&self, seed: Seed) -> Option<String> {
-        let known = self.control.lock().expect("nothing panics under it").get(&seed).cloned();
+        let known = self.control.lock().expect("lock is not poisoned").get(&seed).cloned();
         known.unwrap_or_else(|| {
             let broken = self.run(seed, None).1.map(|violation| violation.to_string());
-            self.control.lock().expect("nothing panics under it").insert(seed, broken.clone());
+            self.control.lock().expect("lock is not poisoned").insert(seed, broken.clone());
             broken
         })
     }
@@ -243,25 +243,25 @@ impl Bench {
     }
 }
 
-/// For how long a bug is hunted.
+/// Limits on the search for one bug.
 #[derive(Debug)]
 struct Patience {
-    /// After so many seeds it is missed,
+    /// Number of seeds after which the bug counts as missed.
     seeds_max: u64,
-    /// or after so long.
+    /// Time after which the bug counts as missed.
     time_max: Duration,
-    /// From then on nothing is said of it.
+    /// Deadline after which the bug counts as not tried.
     until: Option<Instant>,
 }
 
-/// Hunts bugs on some threads; each result is told as it comes.
+/// Tests bugs on several threads, printing each result as it completes.
 fn hunt_all(
     bench: &Bench,
     args: &MutantArgs,
     patience: impl Fn(Mutation) -> Patience + Sync,
 ) -> Result<Vec<(Mutation, Verdict)>, String> {
     if let Some(unknown) = args.only.iter().find(|name| named(name).is_none()) {
-        return Err(format!("there is no planted bug `{unknown}`: `--mutant list` shows them"));
+        return Err(format!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names"));
     }
     let wanted = |m: &Mutation| args.only.is_empty() || args.only.iter().any(|name| name == m.name());
     let mut mutations: Vec<Mutation> = Mutation::ALL.iter().copied().filter(wanted).collect();
@@ -283,12 +283,12 @@ fn hunt_all(
                         Verdict::Missed { seeds } => println!("{:28} {seeds:>6}  MISSED", mutation.name()),
                         Verdict::Untried => continue,
                     }
-                    results.lock().expect("nothing panics under it").insert(mutation, verdict);
+                    results.lock().expect("lock is not poisoned").insert(mutation, verdict);
                 }
             });
         }
     });
-    Ok(results.into_inner().expect("nothing panics under it").into_iter().collect())
+    Ok(results.into_inner().expect("lock is not poisoned").into_iter().collect())
 }
 
 fn table(args: &MutantArgs) -> ExitCode {
@@ -323,7 +323,7 @@ fn table(args: &MutantArgs) -> ExitCode {
 fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u64, broken: &[u64]) -> String {
     let minutes = args.mutant_minutes;
     let mut text =
-        String::from("| name | bug | where | seeds | simulated minutes | by the rule |\n|---|---|---|---:|---:|---|\n");
+        String::from("| name | bug | file | seeds | simulated minutes | invariant |\n|---|---|---|---:|---:|---|\n");
     for (mutation, verdict) in results {
         let _ = write!(text, "| `{}` | {} | `{}` | ", mutation.name(), mutation.bug(), mutation.file());
         let _ = match verdict {
@@ -338,11 +338,11 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
     let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
     let control = match broken {
         [] => "0 violations".to_owned(),
-        seeds => format!("violations in seeds {seeds:?}, which were left out above"),
+        seeds => format!("violations in seeds {seeds:?}, which are excluded above"),
     };
     let _ = writeln!(
         text,
-        "\n{caught} of {} caught. Control: the code without a bug, seeds 1 to {control_seeds} of {minutes} minutes: {control}.",
+        "\n{caught} of {} caught. Control run without a bug, seeds 1 to {control_seeds} of {minutes} minutes: {control}.",
         results.len()
     );
     text
@@ -350,15 +350,15 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
 
 fn write_between_markers(path: &Path, table: &str) -> Result<(), String> {
     let name = path.display();
-    let text = std::fs::read_to_string(path).map_err(|e| format!("read {name}: {e}"))?;
+    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {name}: {e}"))?;
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let (before, after) = parts.ok_or_else(|| format!("{name} has no markers {BEGIN} and {END}"))?;
-    std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}")).map_err(|e| format!("write {name}: {e}"))
+    let (before, after) = parts.ok_or_else(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
+    std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}")).map_err(|e| format!("cannot write {name}: {e}"))
 }
 
-/// Seeds that each bug of a table took.
+/// Reads the number of seeds that each bug needed from a result table.
 fn recorded(path: &Path) -> Result<BTreeMap<String, u64>, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("read {}: {e}", path.display()))?;
+    let text = std::fs::read_to_string(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
     let row = |line: &str| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let [_, name, _, _, seeds, ..] = cells[..] else { return None };
@@ -375,7 +375,7 @@ fn quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
     let bench = Bench::new(args.mutant_minutes);
     let until = within.map(|within| Instant::now() + Duration::from_secs(within));
     let results = hunt_all(&bench, args, |mutation| {
-        // A bug that the table does not have is as bad as one that is missed.
+        // A bug that is absent from the table counts as missed.
         let seeds_max = recorded.get(mutation.name()).map_or(0, |seeds| (seeds * 4).max(SEEDS_MIN));
         Patience { seeds_max, time_max: args.time_max(), until }
     });
@@ -385,18 +385,18 @@ fn quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
     };
     let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
     let wanted = if args.only.is_empty() { Mutation::ALL.len() } else { args.only.len() };
-    println!("{} planted bugs were not tried for want of time", wanted - results.len());
+    println!("{} planted bugs were not tried within the time limit", wanted - results.len());
     println!("{caught} passed, {} failed", results.len() - caught);
     if caught == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 const BEGIN: &str = "<!-- mutants: begin -->";
 const END: &str = "<!-- mutants: end -->";
-/// Nodes of a cluster that has a planted bug.
+/// Cluster size for planted bugs that need a cluster.
 const CLUSTER_NODES: u16 = 3;
-/// Characters of what was seen that are shown.
+/// Maximum number of characters printed of a violation message.
 const WHAT_SHOWN: usize = 140;
-/// The quick run gives each bug so many seeds at least: a change of the code shifts what a seed does.
+/// Minimum number of seeds per bug in the quick run, because any code change alters what a seed does.
 const SEEDS_MIN: u64 = 20;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Planted bugs are where they say, and one at a time.
+//! Tests that each planted bug is in its declared file, and that only one is enabled at a time.
 
 use model::mutation::{Mutation, choose};
 
@@ -6,7 +6,7 @@ use model::mutation::{Mutation, choose};
 fn each_is_planted_in_the_file_it_names() {
     for mutation in Mutation::ALL {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(mutation.file());
-        let source = std::fs::read_to_string(&path).expect("the file it names");
+        let source = std::fs::read_to_string(&path).expect("the declared file exists");
         let forms = [format!("Mutation::{mutation:?}.is_on()"), format!("{mutation:?} =>")];
         assert!(forms.iter().any(|form| source.contains(form)), "{mutation:?} is not in {path:?}");
     }

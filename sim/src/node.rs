@@ -1,4 +1,4 @@
-//! A node: its clock, its shards, each with its disk, its inbox and the truth about it.
+//! A node of the single-node simulation: its clocks, and its shards with their disks, inboxes and oracles.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::truth::Truth;
 /// The clocks of a node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
-    /// True time and monotonic time, when the rate last changed.
+    /// True time and monotonic time at the last rate change.
     anchor: (u64, u64),
-    /// Parts per million that it goes too fast; negative is too slow.
+    /// Drift in parts per million. Positive is fast and negative is slow.
     drift_ppm: i64,
-    /// What the wall clock is ahead by, in milliseconds; negative is behind.
+    /// Offset of the wall clock in milliseconds. Positive is ahead and negative is behind.
     wall_offset_ms: i64,
 }
 
@@ -35,7 +35,7 @@ impl Clock {
         self.anchor.1 + u64::try_from(shown).expect("a clock goes forward")
     }
 
-    /// What it shows.
+    /// Returns the clock readings at the given true time.
     #[must_use]
     pub(crate) fn now(&self, true_us: u64) -> Now {
         let mono_us = self.mono_us(true_us);
@@ -43,7 +43,7 @@ impl Clock {
         Now { mono_us, wall_ms }
     }
 
-    /// The true time at which it shows this.
+    /// Returns the true time at which the monotonic clock reaches `mono_us`.
     #[must_use]
     pub(crate) fn true_us(&self, true_now_us: u64, mono_us: u64) -> u64 {
         let left = i128::from(mono_us.saturating_sub(self.mono_us(true_now_us)));
@@ -51,52 +51,52 @@ impl Clock {
         true_now_us + u64::try_from(left).expect("a wait is positive")
     }
 
-    /// Goes at another rate from now on.
+    /// Changes the drift from now on.
     pub(crate) fn set_drift(&mut self, true_us: u64, drift_ppm: i64) {
         self.anchor = (true_us, self.mono_us(true_us));
         self.drift_ppm = drift_ppm;
     }
 
-    /// The wall clock jumps.
+    /// Steps the wall clock by `ms` milliseconds.
     pub(crate) const fn jump(&mut self, ms: i64) {
         self.wall_offset_ms += ms;
     }
 
-    /// How far the wall clock is off.
+    /// Returns the offset of the wall clock in milliseconds.
     #[must_use]
     pub(crate) const fn wall_offset_ms(&self) -> i64 {
         self.wall_offset_ms
     }
 }
 
-/// What a shard is waiting for beside extents.
+/// The checkpoint step that a shard is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointPhase {
-    /// Nothing.
+    /// No checkpoint is in progress.
     None,
-    /// The file is being begun.
+    /// The file is being created.
     Begun,
     /// Rows are being written.
     Rows,
-    /// It is being put into force.
+    /// The checkpoint is being committed.
     Commit,
 }
 
-/// What is being done about tables.
+/// The table job that a shard is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TablesPhase {
-    /// Nothing.
+    /// No table job is in progress.
     None,
-    /// A segment's rows are given away, or its table is made.
+    /// A segment's rows are being submitted, or its table is being built.
     Building,
-    /// Tables become one.
+    /// Tables are being merged.
     Merging,
-    /// A list is being put into force, or what it does not name is removed.
+    /// A table list is being committed, or unlisted tables are being removed.
     Listing,
 }
 
 impl TablesPhase {
-    /// The phase that a job begins.
+    /// Returns the phase that `job` starts.
     pub(crate) const fn of(job: &TableJob) -> Self {
         match job {
             TableJob::Rows(_) | TableJob::Build(_) | TableJob::Forget => Self::Building,
@@ -106,76 +106,76 @@ impl TablesPhase {
     }
 }
 
-/// A bit that has flipped and will be put right.
+/// A flipped bit that will be restored later.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rot {
-    /// Where.
+    /// Affected segment.
     pub segment: SegmentNo,
-    /// Where in the file.
+    /// Byte offset in the segment.
     pub offset: usize,
-    /// What is there now.
+    /// Corrupted value of the byte.
     pub value: u8,
-    /// What was there.
+    /// Original value of the byte.
     pub before: u8,
 }
 
-/// One shard of a node.
+/// One simulated shard of a node.
 #[derive(Debug)]
 pub(crate) struct Seat {
-    /// Its settings.
+    /// Shard configuration.
     pub config: ShardConfig,
-    /// The state machine; `None` while the node is down.
+    /// The state machine, or `None` while the node is down.
     pub shard: Option<Shard>,
-    /// Its disk.
+    /// Simulated disk.
     pub disk: Disk,
-    /// What is true of it.
+    /// Oracle for the shard's log.
     pub truth: Truth,
-    /// What has come and was not taken.
+    /// Events that have not been delivered yet.
     pub inbox: VecDeque<Event>,
-    /// A burst is scheduled.
+    /// True if a burst is scheduled.
     pub is_called: bool,
-    /// What a step asked for.
+    /// Effects emitted by the current step.
     pub effects: Effects,
-    /// The timer that is set, on the node's clock.
+    /// Deadline of the pending timer, in microseconds on the node's clock.
     pub timer_us: Option<u64>,
-    /// The checkpoint in the making.
+    /// Progress of the current checkpoint.
     pub checkpoint: CheckpointPhase,
-    /// The work on tables under way.
+    /// Progress of the current table job.
     pub tables: TablesPhase,
-    /// The segment in the making, and whether it takes an old file.
+    /// Set while a segment is being prepared. The value is true if it recycles an old file.
     pub preparing: Option<bool>,
-    /// No extent of this life is durable yet.
+    /// True until the first extent of this incarnation is durable.
     pub is_fresh: bool,
-    /// What its next extent has to say.
+    /// Expectations for the shard's next extent and for its progress.
     pub(crate) promises: Promises,
-    /// Extents that are durable while the shard has not heard.
+    /// Number of durable extents whose completion has not been delivered to the shard.
     pub unheard: u32,
-    /// Faults that wait for the next work they fit.
+    /// Faults that will be injected into the next suitable job.
     pub armed: Vec<Fault>,
-    /// Work that will fail, and how.
+    /// Jobs that will fail, each with its fault.
     pub doomed: BTreeMap<WorkId, Fault>,
-    /// Bits that are wrong now.
+    /// Bits that are currently flipped.
     pub rots: Vec<Rot>,
-    /// When a read was last disturbed, or rot was there, in simulated time.
+    /// Simulated time of the last read fault or bit rot.
     pub disturbed_us: Option<u64>,
-    /// A failure of a checkpoint that no later success has made good.
+    /// True if a checkpoint failed and none has succeeded since.
     pub checkpoint_failed: bool,
-    /// Streams that could have been checked since all were.
+    /// Accumulated budget of streams to check since the last full check.
     pub unchecked: u64,
-    /// Up to where streams of the class Standard were acknowledged: so far they outlive the disk.
+    /// Acknowledged end of each Standard stream. Records up to there must survive the loss of the disk.
     pub(crate) promised: BTreeMap<(GroupId, StreamId), u64>,
 }
 
-/// What the next extent of a shard has to say.
+/// Expectations that the simulator holds a shard to.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Promises {
-    /// The shard has heard that all before this is durable.
+    /// The shard has been notified that the log is durable up to this position.
     pub(crate) heard_end: Lsn,
-    /// The epochs of its earlier lives are below.
+    /// Minimum epoch of the next extent. Earlier incarnations used lower epochs.
     pub(crate) epoch_min: u32,
-    /// Since when its index is full, on the node's clock.
+    /// Time since which the index has been full, on the node's clock.
     pub(crate) index_full_us: Option<u64>,
-    /// Since when it says that its log is full although there is room, in simulated time.
+    /// Simulated time since which the shard has reported a full log despite having free space.
     pub(crate) roomy_us: Option<u64>,
 }
 
@@ -206,7 +206,7 @@ impl Seat {
         }
     }
 
-    /// Forgets what a process has in memory.
+    /// Discards all state held in process memory.
     pub(crate) fn die(&mut self) {
         self.shard = None;
         self.inbox.clear();
@@ -222,7 +222,7 @@ impl Seat {
         self.doomed.clear();
     }
 
-    /// The phases the shard is in.
+    /// Returns the phases that the shard is in.
     #[must_use]
     pub(crate) fn phases(&self) -> Vec<Phase> {
         let mut phases = Vec::with_capacity(4);
@@ -260,7 +260,7 @@ impl Seat {
         phases
     }
 
-    /// Notes a checkpoint part that was asked for.
+    /// Records that the shard submitted a checkpoint part.
     pub(crate) const fn note_part(&mut self, part: &CheckpointPart) {
         self.checkpoint = match part {
             CheckpointPart::Begin => CheckpointPhase::Begun,
@@ -269,7 +269,7 @@ impl Seat {
         };
     }
 
-    /// Makes chunks and stores them. Before the tier goes on without what is damaged, that is put right.
+    /// Builds and stores chunks. Bit rot is reverted first if the upload would otherwise skip corrupt records.
     pub(crate) fn store(&mut self, cut: &Cut) -> Result<Vec<Stored>, String> {
         if cut.lent.is_some() {
             self.heal();
@@ -277,7 +277,7 @@ impl Seat {
         self.disk.store(cut)
     }
 
-    /// Puts right what has rotted, the last first: the same bit may have flipped twice.
+    /// Reverts all bit rot in reverse order, because the same bit may have flipped twice.
     pub(crate) fn heal(&mut self) {
         for rot in std::mem::take(&mut self.rots).into_iter().rev() {
             if let Some(byte) = self.disk.bytes_mut(rot.segment).and_then(|bytes| bytes.get_mut(rot.offset))
@@ -289,35 +289,35 @@ impl Seat {
     }
 }
 
-/// A process and its machine.
+/// A simulated process and its machine.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// Its shards.
+    /// Shards of the node.
     pub seats: Vec<Seat>,
-    /// Its clocks.
+    /// Clocks of the node.
     pub clock: Clock,
-    /// Counts its lives; what belongs to an earlier one is ignored.
+    /// Incarnation number. Events of earlier incarnations are ignored.
     pub life: u32,
-    /// Whether it runs.
+    /// True while the process runs.
     pub is_up: bool,
-    /// Nothing of it moves before this time.
+    /// The process is paused until this time.
     pub paused_until_us: u64,
-    /// Its disk takes a hundred times as long until then.
+    /// The disk is a hundred times slower until this time.
     pub slow_until_us: u64,
-    /// Basins as its fronts see them.
+    /// Basins as published to the workers.
     pub basins: BTreeMap<BasinName, Arc<BasinInfo>>,
-    /// Access tokens as its fronts see them.
+    /// Access tokens as published to the workers.
     pub tokens: BTreeMap<TokenId, Arc<AccessToken>>,
-    /// The latest wall clock it has shown.
+    /// Highest wall clock reading so far, in Unix milliseconds.
     pub wall_ms_max: u64,
-    /// When its wall clock last jumped, in simulated time.
+    /// Simulated time of the last wall clock jump.
     pub jumped_us: Option<u64>,
-    /// The process is killed after so many effects more.
+    /// Number of further effects after which the process is killed.
     pub dies_after: Option<u32>,
 }
 
 impl Node {
-    /// A node with empty disks.
+    /// Creates a node with empty disks.
     #[must_use]
     pub(crate) fn new(swarm: &Swarm) -> Self {
         Self {
@@ -335,7 +335,7 @@ impl Node {
         }
     }
 
-    /// What its clocks show.
+    /// Reads the node's clocks.
     pub(crate) fn now(&mut self, true_us: u64) -> Now {
         let now = self.clock.now(true_us);
         self.wall_ms_max = self.wall_ms_max.max(now.wall_ms);

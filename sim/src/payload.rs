@@ -1,4 +1,5 @@
-//! Bodies that tell whose they are: attempt, place in the batch, length; the rest follows from those.
+//! Self-describing record bodies. Each body encodes its attempt, its index in the batch and its length, and the
+//! remaining bytes are derived from those.
 
 use bytes::Bytes;
 use model::Batch;
@@ -7,16 +8,16 @@ use model::record::{BatchBuilder, Span};
 use model::sealed;
 use model::stored::StoredRecord;
 
-/// Names one attempt to append; never used twice in a run.
+/// Identifies one append attempt. It is unique within a run.
 pub(crate) type Attempt = u64;
 
-/// Smallest body.
+/// Minimum size of a body, in bytes.
 pub(crate) const BODY_BYTES_MIN: usize = 16;
 
-/// A record to be made.
+/// Specification of a record to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part<'a> {
-    /// Data of this many bytes, at least [`BODY_BYTES_MIN`], with a client's timestamp perhaps.
+    /// A body of this many bytes, at least [`BODY_BYTES_MIN`], with an optional client timestamp.
     Data(usize, Option<u64>),
     /// A fence command.
     Fence(&'a str),
@@ -24,10 +25,11 @@ pub(crate) enum Part<'a> {
     Trim(u64),
 }
 
-/// A batch of these records; commands get `timestamp`.
+/// Builds a batch of the specified records. Commands get `timestamp`.
 ///
 /// # Panics
-/// When it breaks a limit: the workload keeps to them.
+///
+/// Panics if the batch exceeds a limit, which the workload never does.
 #[must_use]
 pub(crate) fn batch(attempt: Attempt, parts: &[Part<'_>], timestamp: Option<u64>) -> Batch {
     let mut raw = Vec::new();
@@ -51,12 +53,12 @@ pub(crate) fn batch(attempt: Attempt, parts: &[Part<'_>], timestamp: Option<u64>
     }
     let mut builder = BatchBuilder::new(Bytes::from(raw));
     for (timestamp, headers, body) in spans {
-        builder.push(timestamp, headers, body).expect("the workload keeps to the limits");
+        builder.push(timestamp, headers, body).expect("the workload respects the limits");
     }
     builder.finish().expect("the workload sends no empty batch")
 }
 
-/// Appends a command's one header and its body; returns where the header is.
+/// Appends a command's header and body, and returns the span of the header.
 fn command(raw: &mut Vec<u8>, op: &[u8], body: &[u8]) -> Span {
     let start = raw.len();
     let op_len = u8::try_from(op.len()).expect("short");
@@ -79,8 +81,10 @@ const fn fill(attempt: Attempt, place: u32) -> u8 {
     (attempt.wrapping_mul(31).wrapping_add(place as u64) & 0xff) as u8
 }
 
-/// The batch as a front would seal it. No shard opens an envelope, so this one only has the right form: what is secret with
-/// every byte changed, by the cipher, and a byte of the cipher in front.
+/// Encrypts a batch as a worker would, with a toy cipher.
+///
+/// Shards never decrypt, so the envelope only needs the right shape: one byte that identifies the cipher, followed by
+/// the plaintext XORed with that byte.
 #[must_use]
 pub(crate) fn sealed(batch: &Batch, cipher: Option<Cipher>) -> Batch {
     let Some(cipher) = cipher else { return batch.clone() };
@@ -103,8 +107,8 @@ const fn key_of(cipher: Cipher) -> u8 {
     }
 }
 
-/// Reads a record back that is no command, as a stream with this cipher has it: whose it is and its place in the batch;
-/// `None` when it is not what was made, or not sealed so.
+/// Identifies a non-command record of a stream with the given cipher. Returns its attempt and its index in the batch,
+/// or `None` if it was altered or is not encrypted with that cipher.
 #[must_use]
 pub(crate) fn whose(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Option<(Attempt, u32)> {
     let (sealed, cipher) = match (record.sealed, cipher) {
@@ -115,13 +119,14 @@ pub(crate) fn whose(record: &StoredRecord<'_>, cipher: Option<Cipher>) -> Option
     let key = key_of(cipher);
     let (said, envelope) = (sealed::metered_bytes(sealed)?, sealed.get(4..)?);
     let clear: Vec<u8> = envelope.strip_prefix(&[key])?.iter().map(|byte| byte ^ key).collect();
-    // `22 len body` and nothing else: what is appended has no headers. The length takes one byte to three.
+    // The plaintext is just `22 len body`, because generated records have no headers. The length takes one to three
+    // bytes.
     let body = (2..=4).filter_map(|start| clear.get(start..)).find_map(|body| Some((body, whose_body(body)?)));
     let (body, whose) = body.filter(|_| clear[0] == 0x22)?;
     (said as usize == 8 + body.len()).then_some(whose)
 }
 
-/// Reads a body back.
+/// Identifies a plaintext body.
 #[must_use]
 fn whose_body(body: &[u8]) -> Option<(Attempt, u32)> {
     let (attempt, rest) = body.split_first_chunk::<8>()?;
@@ -162,7 +167,7 @@ mod tests {
             for theirs in CIPHERS {
                 assert_eq!(whose(&records[0], theirs), (ours == theirs).then_some((5, 0)), "{bytes} {ours:?}");
             }
-            assert!(records[1].command().is_some(), "a command is clear");
+            assert!(records[1].command().is_some(), "commands are not encrypted");
         }
     }
 }

@@ -1,18 +1,18 @@
-//! What a run is made of; with the seed everything follows from it.
+//! Parameters that fully determine a single-node run.
 
 use crate::coverage::Fault;
 
-/// What to run.
+/// Parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Everything follows from it.
+    /// Seed of all randomness in the run.
     pub seed: u64,
-    /// Simulated minutes before faults stop.
+    /// Simulated minutes of fault injection.
     pub minutes: u64,
-    /// Faults that may happen.
+    /// Faults that may be injected.
     pub faults: Vec<Fault>,
-    /// How busy clients are, in percent of what the seed says.
+    /// Client load, as a percentage of the load that the seed selects.
     pub load_percent: u64,
-    /// Whether there is a tier.
+    /// Enables tiered storage.
     pub has_tier: bool,
 }

@@ -86,7 +86,7 @@ pub(crate) fn run(seed: u64, minutes: u64) -> Outcome {
     Outcome { simulated_us, violation: violation.err(), counts }
 }
 
-/// Runs many seeds and prints a summary. Each thread calls `begin` first. The scenario writes no trace.
+/// Runs many seeds and prints a summary. Each thread calls `init_thread` first. The scenario writes no trace.
 pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
     let (outcomes, minutes) = (Mutex::new(Vec::new()), all.minutes);
     let code = all.each(trace, begin, |seed, _| {
@@ -94,7 +94,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         let differs = || (all.twice && run(seed, minutes) != outcome).then(|| "two runs differ".to_owned());
         let violation = outcome.violation.clone().or_else(differs);
         if let Some(what) = &violation {
-            println!("seed {seed} of restore, after {} ms: BROKEN RULE\n  {what}", outcome.simulated_us / 1000);
+            println!("seed {seed} of restore, after {} ms: INVARIANT VIOLATED\n  {what}", outcome.simulated_us / 1000);
             println!("\nto reproduce:\n  millrace sim --restore --seed {seed} --minutes {minutes}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);

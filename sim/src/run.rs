@@ -1,4 +1,4 @@
-//! One seed, lived through; and what came of it.
+//! Runs one seed of the single-node simulation, and converts panics into violations.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -10,33 +10,33 @@ use crate::trace::{Entry, Sink, Trace};
 use crate::violation::{Rule, Violation};
 use crate::world::{Counts, World};
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// Its seed.
+    /// Seed of the run.
     pub seed: u64,
-    /// The broken rule, if any, and what happened last.
+    /// The violation, if any, with the last trace entries before it.
     pub violation: Option<(Violation, Vec<Entry>)>,
-    /// Over everything that happened and every byte that was written.
+    /// Hash over all events and all bytes written.
     pub hash: u64,
-    /// Entries of the trace.
+    /// Number of trace entries.
     pub entries_count: u64,
-    /// Simulated microseconds.
+    /// Simulated time in microseconds.
     pub simulated_us: u64,
-    /// Reached.
+    /// Coverage reached by the run.
     pub coverage: Coverage,
-    /// Done.
+    /// Statistics of the run.
     pub counts: Counts,
-    /// What clients of two streams wrote down.
+    /// Client history of two streams.
     pub history: History,
 }
 
 thread_local! {
-    /// What the last panic on this thread said.
+    /// Message of the last panic on this thread. It is `Some` only during a run.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Lets panics inside a run be told as broken rules instead of on the terminal. Call once.
+/// Installs a panic hook that reports panics inside a run as violations instead of printing them. Call this once.
 pub fn catch_panics() {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -49,7 +49,7 @@ pub fn catch_panics() {
     }));
 }
 
-/// Lets a run go on until it breaks something; a panic is a broken rule.
+/// Calls `run`, and converts a panic into an error.
 pub(crate) fn catch(run: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     PANIC.with(|panic| *panic.borrow_mut() = Some("a panic without a message".to_owned()));
     let lived = panic::catch_unwind(AssertUnwindSafe(run));
@@ -57,7 +57,7 @@ pub(crate) fn catch(run: impl FnOnce() -> Result<(), String>) -> Result<(), Stri
     lived.unwrap_or(Err(said))
 }
 
-/// Runs a plan; `sink` gets every entry of the trace.
+/// Runs a plan. `sink` receives every trace entry.
 #[must_use]
 pub fn run(plan: &Plan, sink: Option<Sink>) -> Outcome {
     PANIC.with(|panic| *panic.borrow_mut() = Some("a panic without a message".to_owned()));

@@ -1,5 +1,6 @@
-//! A shard that is asked and never writes: what recovery made of a disk, seen through the shard's own door. It is started as
-//! any other; what it would write to its disk is lost.
+//! A read-only shard for inspecting the result of recovery through the normal request interface.
+//!
+//! It starts like any other shard, but its writes are discarded.
 
 use engine::event::{
     Effect, Effects, Event, Now, Op, Proved, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo,
@@ -10,11 +11,11 @@ use tiering::Known;
 
 use crate::disk::Disk;
 
-/// A recovered shard over an image.
+/// A shard recovered from a disk image.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     shard: Shard,
-    /// What recovery said.
+    /// The recovery report.
     pub recovered: Recovered,
     known: Known,
     now: Now,
@@ -22,10 +23,11 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    /// Recovers what is on the disk.
+    /// Recovers a shard from `disk`.
     ///
     /// # Errors
-    /// When the shard refuses.
+    ///
+    /// Fails if recovery rejects the disk.
     pub(crate) fn recover(config: ShardConfig, disk: &Disk, now: Now) -> Result<Self, RecoveryError> {
         let (mut shard, recovered) = Shard::recover(config, disk)?;
         let (mut effects, mut known) = (Effects::default(), Known::default());
@@ -38,19 +40,19 @@ impl Scratch {
         Ok(Self { shard, recovered, known, now, last_token: 0 })
     }
 
-    /// When it was started, on its monotonic clock.
+    /// Returns the start time on the shard's monotonic clock, in microseconds.
     #[must_use]
     pub(crate) const fn started_us(&self) -> u64 {
         self.now.mono_us
     }
 
-    /// Streams that exist.
+    /// Returns the number of streams.
     #[must_use]
     pub(crate) fn streams_count(&self) -> u64 {
         self.shard.stats().streams_count
     }
 
-    /// Asks; `None` when the answer would wait for a write.
+    /// Performs a request. Returns `None` if the reply would have to wait for a write.
     pub(crate) fn ask(&mut self, disk: &Disk, op: Op) -> Option<Reply> {
         self.last_token += 1;
         let reply_to = ReplyTo { front: 0, token: self.last_token };
@@ -104,13 +106,13 @@ impl Scratch {
         }
     }
 
-    /// Reads on from a number.
+    /// Reads a stream starting at sequence number `from`.
     pub(crate) fn read(&mut self, disk: &Disk, target: Target, from: u64) -> Option<Reply> {
         self.ask(disk, read_from(target, from))
     }
 }
 
-/// A read from a number on.
+/// Builds a read request that starts at sequence number `from`.
 #[must_use]
 pub(crate) fn read_from(target: Target, from: u64) -> Op {
     let limits = ReadLimits { batches: 4, ..ReadLimits::default() };
@@ -118,7 +120,7 @@ pub(crate) fn read_from(target: Target, from: u64) -> Op {
     Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, goes_on: false, limits })
 }
 
-/// Whether a read has seen all there is.
+/// Returns true if the read has reached the tail.
 #[must_use]
 pub(crate) const fn is_at_end(reply: &ReadReply) -> bool {
     reply.next_seq_num >= reply.tail.seq_num

@@ -1,7 +1,7 @@
-//! What a run is like, out of its seed: sizes, load, which faults and how often.
+//! Swarm configuration: the sizes, load and fault rates of a run, derived from its seed.
 //!
-//! Each seed leaves some things out and overdoes others (Groce et al., "Swarm Testing", ISSTA '12): a mean of
-//! everything would never fill a log and never keep one busy disk waiting.
+//! Each seed omits some features and exaggerates others (Groce et al., "Swarm Testing", ISSTA '12). An average mix of
+//! everything would never fill a log or saturate a disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use model::{GroupId, Routes, ShardId};
 use crate::coverage::Fault;
 use crate::rng::Rng;
 
-/// How a run is set up.
+/// The configuration of one run.
 #[derive(Debug, Clone)]
 pub(crate) struct Swarm {
-    /// Shards of a node, and data groups.
+    /// Numbers of shards and data groups.
     pub placement: Placement,
-    /// What comes of it.
+    /// Routes derived from `placement`.
     pub routes: Routes,
     /// See [`ShardConfig`].
     pub segment_bytes: u64,
@@ -37,46 +37,46 @@ pub(crate) struct Swarm {
     pub readers_max: usize,
     /// See [`ShardConfig`].
     pub checkpoint_log_bytes: u64,
-    /// Names of basins in use.
+    /// Number of basin names in use.
     pub basins_count: usize,
-    /// Basins that may exist: now and then one less than there are names.
+    /// Limit on basins. It is sometimes lower than needed for all names.
     pub basins_max: usize,
-    /// Names of streams in use, per basin.
+    /// Number of stream names in use per basin.
     pub streams_count: usize,
-    /// How much busier the first streams are.
+    /// Bias of the load toward the first streams.
     pub skew: u32,
-    /// Clients.
+    /// Number of clients.
     pub clients_count: usize,
-    /// Mean pause of a client between an answer and the next request.
+    /// Mean client think time between a reply and the next request, in microseconds.
     pub think_us: u64,
-    /// Most records of a batch, and most bytes of a record.
+    /// Maximum number of records in a batch.
     pub records_max: usize,
-    /// See `records_max`.
+    /// Maximum size of a record, in bytes.
     pub record_bytes_max: usize,
-    /// Whether batches come as large as an extent takes, at times.
+    /// True if batches are sometimes as large as an extent allows.
     pub has_large_batches: bool,
-    /// Whether sessions send much at once, at times.
+    /// True if sessions sometimes send bursts.
     pub has_bursts: bool,
-    /// As many streams as fill several pieces of a checkpoint, on one shard.
+    /// True if one shard has enough streams to fill several checkpoint pieces.
     pub has_many_streams: bool,
-    /// Whether basins change all the time.
+    /// True if basins change constantly.
     pub has_busy_basins: bool,
-    /// Clients that want leases, beside the others.
+    /// Number of additional clients that compete for leases.
     pub holders_count: usize,
-    /// What streams are given to seal their records with.
+    /// Ciphers to choose from for new streams.
     pub ciphers: Vec<Option<Cipher>>,
-    /// Of the streams whose history is kept.
+    /// Configuration of the streams whose history is recorded.
     pub witness_config: Arc<ResolvedStreamConfig>,
-    /// Configurations that streams are given.
+    /// Configurations to choose from for other streams.
     pub configs: Vec<Arc<ResolvedStreamConfig>>,
-    /// Whether there is a tier.
+    /// True if tiered storage is enabled.
     pub has_tier: bool,
-    /// Faults that happen, with their mean interval in microseconds.
+    /// Enabled faults, each with its mean interval in microseconds.
     pub faults: BTreeMap<Fault, u64>,
 }
 
 impl Swarm {
-    /// The run of this seed. `wanted` are the faults to use; each seed uses some of them.
+    /// Draws a configuration. Each seed enables a random subset of the `wanted` faults.
     #[must_use]
     pub(crate) fn new(rng: &mut Rng, wanted: &[Fault]) -> Self {
         let has_many_streams = rng.one_in(10);
@@ -93,7 +93,7 @@ impl Swarm {
             placement: Placement { groups_count, shards_count },
             routes: Routes::of_one_node(Placement { groups_count, shards_count }),
             segment_bytes,
-            // What is kept free for trims, for extents under way and for the cleaner, and a few segments to use.
+            // Covers the reserves for trims, in-flight extents and the cleaner, plus a few usable segments.
             segments_max: (log_bytes / segment_bytes).max((7 << 20) / segment_bytes + 5) + 2,
             extent_bytes_max,
             in_flight_max: rng.pick(&[1, 2, 3, 4]),
@@ -124,7 +124,7 @@ impl Swarm {
             has_tier: false,
             faults: faults(rng, wanted),
         };
-        // Chosen by a copy, so that all other seeds stay the runs they were before there was this kind.
+        // Draw from a clone of the generator, so that all other seeds keep their existing runs.
         if rng.clone().one_in(25) && !has_many_streams {
             swarm.has_busy_basins = true;
             swarm.basins_count = 200;
@@ -135,7 +135,7 @@ impl Swarm {
         swarm
     }
 
-    /// There is a tier, and it fails if anything does.
+    /// Enables the tier, and tier faults if they are wanted.
     pub(crate) fn add_tier(&mut self, wanted: &[Fault]) {
         self.has_tier = true;
         let classes = ["standard", "express"].into_iter().cycle();
@@ -147,12 +147,12 @@ impl Swarm {
         }
     }
 
-    /// The shard of a group.
+    /// Returns the shard that hosts a group.
     pub(crate) fn shard_of(&self, group: GroupId) -> ShardId {
         self.routes.shard(group).expect("one node has all groups")
     }
 
-    /// The settings of one shard.
+    /// Returns the configuration of one shard.
     #[must_use]
     pub(crate) fn shard(&self, shard: ShardId) -> ShardConfig {
         ShardConfig {
@@ -179,7 +179,7 @@ impl Swarm {
     }
 }
 
-/// Configurations of a run: most streams forget quickly, or the log would be full for ever.
+/// Draws stream configurations. Most have a short retention, because the log would otherwise stay full.
 fn configs(rng: &mut Rng) -> Vec<Arc<ResolvedStreamConfig>> {
     let mut configs = vec![config(Some(rng.between(5, 60)), 0, TimestampingMode::ClientPrefer, false)];
     for _ in 0..rng.between(1, 4) {
@@ -211,7 +211,7 @@ fn config(
 fn faults(rng: &mut Rng, wanted: &[Fault]) -> BTreeMap<Fault, u64> {
     let hurry = rng.pick(&[1, 2, 2, 4]);
     let mut faults = BTreeMap::new();
-    // What goes wrong with a tier is added where there is one: without it a seed stays the run that it was.
+    // Tier faults are added together with the tier, so that runs without a tier are unaffected.
     for fault in wanted.iter().filter(|fault| **fault != Fault::TierFails) {
         if rng.percent(80) {
             faults.insert(*fault, fault.mean_us() / hurry);
@@ -220,6 +220,6 @@ fn faults(rng: &mut Rng, wanted: &[Fault]) -> BTreeMap<Fault, u64> {
     faults
 }
 
-/// None, and all there are.
+/// No cipher, and every supported cipher.
 const CIPHERS: [Option<Cipher>; 3] = [None, Some(Cipher::Aegis256), Some(Cipher::Aes256Gcm)];
 const DIRECTORY_ID: u128 = 0x6d69_6c6c_7261_6365;

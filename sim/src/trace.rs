@@ -1,20 +1,21 @@
-//! What happened, in order: a hash over all of it, the last events in memory, all of them in a file if wanted.
+//! Event trace of a run: a hash over all events, the most recent events in memory, and an optional sink for all of
+//! them.
 
 use std::collections::VecDeque;
 use std::fmt;
 
 use xxhash_rust::xxh3::Xxh3;
 
-/// One thing that happened.
+/// One traced event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// Microseconds since the run began.
+    /// Microseconds since the start of the run.
     pub at_us: u64,
-    /// Node and shard.
+    /// Node and shard numbers.
     pub place: (u16, u16),
-    /// What.
+    /// Name of the event.
     pub what: &'static str,
-    /// Three numbers that say more; which ones depends on `what`.
+    /// Three values whose meaning depends on `label`.
     pub details: [u64; 3],
 }
 
@@ -25,7 +26,7 @@ impl fmt::Display for Entry {
     }
 }
 
-/// Gets every entry as it happens.
+/// Callback that receives every entry.
 pub type Sink = Box<dyn FnMut(&Entry)>;
 
 /// The trace of a run.
@@ -43,7 +44,7 @@ impl fmt::Debug for Trace {
 }
 
 impl Trace {
-    /// An empty trace. `sink` gets every entry.
+    /// Creates an empty trace. `sink` receives every entry.
     #[must_use]
     pub fn new(sink: Option<Sink>) -> Self {
         Self { hash: Xxh3::new(), count: 0, last: VecDeque::with_capacity(LAST_MAX), sink }
@@ -70,28 +71,28 @@ impl Trace {
         }
     }
 
-    /// Adds bytes to the hash only: what was written, what was answered.
+    /// Adds written or returned bytes to the hash, without creating an entry.
     pub fn absorb(&mut self, bytes: &[u8]) {
         self.hash.update(bytes);
     }
 
-    /// The hash of all that happened.
+    /// Returns the hash over the whole trace.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash.digest()
     }
 
-    /// How much happened.
+    /// Returns the number of entries.
     #[must_use]
     pub const fn count(&self) -> u64 {
         self.count
     }
 
-    /// The last entries.
+    /// Returns the most recent entries.
     pub fn last(&self) -> impl Iterator<Item = &Entry> {
         self.last.iter()
     }
 }
 
-/// Entries kept to be shown when a rule is broken.
+/// Number of recent entries kept for violation reports.
 const LAST_MAX: usize = 60;

@@ -1,7 +1,7 @@
-//! What is true: a second opinion on a shard's log, decoded from nothing but the synced bytes of its disk.
+//! The oracle: an independent model of a shard's state, decoded only from the synced bytes on its disk.
 //!
-//! It follows the chain of extents as they become stable and keeps for itself what each operation means, so that every
-//! answer of the shard can be held against it. It shares the engine's decoders of bytes, and none of its decisions.
+//! It follows the chain of extents as they become durable and interprets each operation itself, so that every reply of
+//! the shard can be checked against it. It shares the engine's byte decoders but none of its logic.
 
 mod basins;
 mod chain;
@@ -28,42 +28,43 @@ pub(crate) use lease::{Decided, Holding, Life};
 pub(crate) use stream::seconds;
 pub(crate) use stream::{BatchTruth, StreamTruth};
 
-/// What holds while an extent is looked at.
+/// Context in which an extent is processed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Context {
-    /// Simulated time, for windows.
+    /// Simulated time, used to bound when changes took effect.
     pub(crate) now_us: u64,
-    /// The latest wall clock the node has shown.
+    /// Highest wall clock reading of the node so far.
     pub(crate) wall_ms_max: u64,
-    /// Where the extent is.
+    /// Position of the extent.
     pub(crate) lsn: Lsn,
-    /// When all in it was decided at the latest.
+    /// Latest time at which the extent's operations were decided.
     pub(crate) decided: Decided,
 }
 
-/// What a look at the disk found.
+/// The result of one scan of the disk.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Found {
-    /// Extents that became part of the chain.
+    /// Number of extents added to the chain.
     pub extents_count: u64,
-    /// Batches in them.
+    /// Number of batches in those extents.
     pub batches_count: u64,
 }
 
-/// The truth about one shard.
+/// The oracle for one shard.
 #[derive(Debug)]
 pub(crate) struct Truth {
     chain: Chain,
     groups: BTreeMap<GroupId, GroupTruth>,
     life: Life,
-    /// Extents of this life that were written and are not found, with when that was on the shard's monotonic clock.
+    /// Extents submitted by this incarnation and not yet found on disk, with their submit times on the shard's
+    /// monotonic clock.
     written_us: BTreeMap<Lsn, u64>,
-    /// Empty except on shard 0.
+    /// Basins and access tokens. Empty except on shard 0.
     pub basins: BasinsTruth,
 }
 
 impl Truth {
-    /// The truth about an empty log.
+    /// Creates the oracle for an empty log.
     #[must_use]
     pub(crate) fn new(shard: ShardId, routes: &Routes, segment_bytes: u64) -> Self {
         Self {
@@ -75,7 +76,7 @@ impl Truth {
         }
     }
 
-    /// Looks at what is new on the disk.
+    /// Processes all newly durable extents.
     pub(crate) fn look(
         &mut self,
         disk: &Disk,
@@ -86,7 +87,7 @@ impl Truth {
         let mut found = Found::default();
         while let Some(link) = self.chain.next(disk) {
             let Some(by_us) = self.written_us.remove(&link.header.lsn) else {
-                return broken(Rule::Chain, format!("an extent at {} that was not written", link.header.lsn.0));
+                return broken(Rule::Chain, format!("found an extent at {} that the shard never submitted", link.header.lsn.0));
             };
             let decided = Decided { by_us, life: self.life };
             let context = Context { now_us, wall_ms_max, lsn: link.header.lsn, decided };
@@ -106,19 +107,19 @@ impl Truth {
 
     fn extent(&mut self, link: &Link<'_>, context: Context, attempts: &mut Attempts) -> Result<u64, Violation> {
         if context.wall_ms_max < link.header.written_ms {
-            return broken(Rule::Timestamps, format!("an extent of {} ms was written before", link.header.written_ms));
+            return broken(Rule::Timestamps, format!("an extent has the write time {} ms, which is in the future", link.header.written_ms));
         }
         let mut batches_count = 0;
         for (frame, payload, offset) in &link.frames {
             let Some(group) = self.groups.get_mut(&frame.group) else {
-                return broken(Rule::Consensus, format!("a frame of group {} on another's shard", frame.group.0));
+                return broken(Rule::Consensus, format!("a frame of group {} is on the wrong shard", frame.group.0));
             };
             match frame.kind {
                 FrameKind::Batch | FrameKind::Control => group.pend(frame, payload, *offset)?,
                 FrameKind::HardState => group.hard_state(payload)?,
                 FrameKind::Moved => group.moved(frame, payload, context.lsn.plus(*offset as u64))?,
                 FrameKind::Unknown(kind) => {
-                    return broken(Rule::Consensus, format!("a frame of kind {kind}, which nobody writes"));
+                    return broken(Rule::Consensus, format!("a frame has the unknown kind {kind}"));
                 }
                 FrameKind::Entry => {
                     batches_count += group.entry(payload, context, attempts, &mut self.basins)?;
@@ -131,38 +132,38 @@ impl Truth {
         }
     }
 
-    /// An extent is on its way to the disk.
+    /// Records that the shard submitted an extent.
     pub(crate) fn will_write(&mut self, lsn: Lsn, mono_us: u64) {
         self.written_us.insert(lsn, mono_us);
     }
 
-    /// The life that the shard is in.
+    /// Returns the shard's current incarnation.
     #[must_use]
     pub(crate) const fn life(&self) -> Life {
         self.life
     }
 
-    /// The shard begins another life.
+    /// Records a restart of the shard.
     pub(crate) fn begin_life(&mut self, started_us: u64) {
         self.life = self.life.next(started_us);
         self.written_us.clear();
         self.groups.values_mut().for_each(GroupTruth::begin_life);
     }
 
-    /// Where the chain of synced extents ends.
+    /// Returns the end of the chain of synced extents.
     #[must_use]
     pub(crate) const fn end(&self) -> Lsn {
         self.chain.end()
     }
 
-    /// What an extent has to say that goes on there.
+    /// Returns the chain state that the next extent must continue from.
     #[must_use]
     pub(crate) const fn log_end(&self) -> LogEnd {
         self.chain.log_end()
     }
 
-    /// Whether the log goes on there: right behind the chain, or where the next segment begins. There it goes on when its
-    /// first extent was in flight while a checkpoint was made, and is lost.
+    /// Returns true if the log may continue at `lsn`: directly after the chain, or at the start of the next segment.
+    /// The latter happens if that segment's first extent was in flight during a checkpoint and was then lost.
     #[must_use]
     pub(crate) const fn goes_on_at(&self, lsn: Lsn) -> bool {
         let (end, geometry) = (self.end(), self.geometry());
@@ -170,40 +171,40 @@ impl Truth {
         lsn.0 == end.0 || lsn.0 == geometry.start(SegmentNo(last.0 + 1)).0
     }
 
-    /// The extents not so long ago, oldest first.
+    /// Returns the recent extents, oldest first.
     pub(crate) fn extents(&self) -> impl Iterator<Item = &ExtentTruth> {
         self.chain.extents()
     }
 
-    /// The epoch of the last extent.
+    /// Returns the epoch of the last extent.
     #[must_use]
     pub(crate) const fn epoch(&self) -> u32 {
         self.chain.epoch()
     }
 
-    /// How segments lie.
+    /// Returns the segment geometry.
     #[must_use]
     pub(crate) const fn geometry(&self) -> Geometry {
         self.chain.geometry()
     }
 
-    /// A group of this shard.
+    /// Returns a group of this shard.
     #[must_use]
     pub(crate) fn group(&self, id: GroupId) -> Option<&GroupTruth> {
         self.groups.get(&id)
     }
 
-    /// A group of this shard, to note what was asked of it.
+    /// Returns a group of this shard, for recording client requests.
     pub(crate) fn group_mut(&mut self, id: GroupId) -> Option<&mut GroupTruth> {
         self.groups.get_mut(&id)
     }
 
-    /// All groups.
+    /// Returns all groups.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupTruth> {
         self.groups.values()
     }
 
-    /// All streams that exist, with their groups.
+    /// Returns all existing streams with their groups.
     pub(crate) fn streams(&self) -> impl Iterator<Item = (GroupId, StreamId, &StreamTruth)> {
         self.groups.values().flat_map(|g| g.streams().map(|(id, stream)| (g.id(), *id, stream)))
     }

@@ -1,13 +1,13 @@
-//! What a run ends with when a rule is broken.
+//! The invariants that the simulator checks, and the violation that ends a run.
 
 use std::fmt;
 
-/// A broken rule. The first one ends the run: what comes after it would only be noise.
+/// A violated invariant. The first violation ends the run, because later ones would only be noise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The rule, as `docs/verification.md` lists it.
+    /// The invariant, as listed in docs/verification.md.
     pub rule: Rule,
-    /// What was seen.
+    /// Description of the observed behaviour.
     pub what: String,
 }
 
@@ -18,30 +18,30 @@ impl fmt::Display for Violation {
 }
 
 impl Violation {
-    /// The same, of this stream.
+    /// Prefixes the message with a stream name.
     pub(crate) fn of(self, stream: &model::StreamName) -> Self {
         Self { what: format!("stream `{stream}`: {}", self.what), ..self }
     }
 }
 
-/// A violation, as the `Err` of a check.
+/// Returns a violation as the `Err` of a check.
 pub(crate) fn broken<T>(rule: Rule, what: impl Into<String>) -> Result<T, Violation> {
     Err(Violation { rule, what: what.into() })
 }
 
 macro_rules! rules {
     ($($variant:ident, $name:literal;)*) => {
-        /// What must always hold.
+        /// An invariant that must always hold.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Rule {
             $(#[doc = $name] $variant,)*
         }
 
         impl Rule {
-            /// All of them.
+            /// All invariants.
             pub const ALL: &'static [Self] = &[$(Self::$variant),*];
 
-            /// In words.
+            /// Returns the invariant as a sentence.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -51,38 +51,38 @@ macro_rules! rules {
 }
 
 rules! {
-    AckedIsDurable, "what is acknowledged is decodable from synced bytes";
-    Dense, "seq_nums are dense";
-    Atomic, "batches are atomic and whole";
-    SentOnce, "nothing is in the log that nobody sent, twice, or after it was refused";
-    Timestamps, "timestamps never fall and are nobody's future";
+    AckedIsDurable, "acknowledged data is decodable from synced bytes";
+    Dense, "sequence numbers have no gaps";
+    Atomic, "batches are atomic and intact";
+    SentOnce, "the log has no unsent, duplicate or rejected appends";
+    Timestamps, "timestamps never decrease or lie in the future";
     Conditions, "an append is admitted only if its condition held";
-    ConditionsDurable, "a failed condition is answered only from durable state";
-    ReadCommitted, "no read above the durable tail";
-    ReadContents, "a read returns what was appended";
-    TailWindow, "a tail is neither stale nor ahead";
-    TrimLawful, "records go only by trim, expiry or deletion";
-    DeleteLawful, "streams go only by request or by their own configuration";
-    Existence, "answers about existence are true";
-    Configuration, "a configuration is one that was asked for";
-    Fenced, "a token in force survives";
-    Leases, "one at a time holds a lease, durably and for as long as was said";
-    Sealed, "records are sealed as their stream wants them, and in no other way";
-    Consensus, "terms and promises never fall, entries are dense and described";
-    Chain, "extents are chained, in growing epochs, and never overwritten while they count";
+    ConditionsDurable, "a failed condition is reported only from durable state";
+    ReadCommitted, "no read goes beyond the durable tail";
+    ReadContents, "a read returns the appended records";
+    TailWindow, "a reported tail is neither stale nor premature";
+    TrimLawful, "records are removed only by trim, expiry or deletion";
+    DeleteLawful, "streams are deleted only on request or by their configuration";
+    Existence, "replies about existence are correct";
+    Configuration, "every configuration was requested";
+    Fenced, "the active fencing token is enforced";
+    Leases, "a lease is exclusive, durable and valid for its full duration";
+    Sealed, "records are encrypted with exactly their stream's cipher";
+    Consensus, "hard state never regresses, and entries are consecutive and match their frames";
+    Chain, "extents are chained, epochs increase, and live extents are never overwritten";
     Recycle, "no segment is recycled while it is needed";
-    Budget, "every bound is kept";
-    Answered, "every request is answered, once";
-    ComesBack, "what a crash leaves is enough to come back, exactly";
-    Restore, "a restore keeps what a catalog lists, and reports what is lost";
-    DamageTold, "damage is refused or told, never served";
-    Basins, "fronts see only durable basins";
-    Tokens, "fronts see only durable access tokens, and each is issued once";
+    Budget, "every resource limit is respected";
+    Answered, "every request gets exactly one reply";
+    ComesBack, "recovery after a crash restores the exact state";
+    Restore, "a restore keeps everything that a catalog lists and reports every loss";
+    DamageTold, "corruption is reported and never served";
+    Basins, "workers see only durable basins";
+    Tokens, "workers see only durable access tokens, and each token is issued once";
     SessionOrder, "the inputs of a session are applied in order, none after a failure";
     History, "the clients' history is linearizable";
-    NoPanic, "the shard keeps its own invariants";
-    Heals, "without faults, everything works again";
-    Replicated, "what is acknowledged is on a quorum of disks, and replicas agree";
-    Classes, "a name is one stream at a time, whatever its class and whoever owns that";
-    Foreign, "a log is taken up only by the shards that wrote it";
+    NoPanic, "the shard's internal invariants hold";
+    Heals, "service resumes after faults end";
+    Replicated, "acknowledged data is on a quorum of disks, and replicas agree";
+    Classes, "a name refers to one stream at a time, across classes and owners";
+    Foreign, "a log is opened only by the shards that wrote it";
 }

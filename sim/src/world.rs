@@ -1,13 +1,15 @@
-//! The world: one queue of what happens next, nodes, clients, and the rules that are checked at every event.
+//! Single-node simulation: a discrete-event queue that drives one node and its clients, with invariants checked at
+//! every event.
 //!
-//! ```text
-//! clients.rs  who asks what, when     carry.rs  a burst, its effects, the disk's answers    judge.rs   every answer
-//! crash.rs    dying and coming back   mishap.rs faults by the clock                         refusals.rs every refusal
-//! leases.rs   who appends alone       tokens.rs access tokens                               ciphers.rs sealed or not
-//! witness.rs  what clients write down themselves     asked.rs  what was asked                damage.rs  what must be refused
-//! finish.rs   faults end, all works again, everything is read from the disk alone
-//! ```
-#![allow(clippy::wildcard_enum_match_arm, reason = "rules look for a few kinds of answers, faults and work among many")]
+//! The submodules cover these areas:
+//!
+//! - Workload: clients that append, read and manage streams, lease holders, and access token clients.
+//! - Driver: delivery of events to shards in bursts, execution of their effects, and disk completions.
+//! - Faults: timed faults, crashes and restarts, and corruption that must be detected.
+//! - Checks: every reply and error is compared with the oracle, and the clients of two streams record a history for the
+//!   linearizability checker.
+//! - Final phase: faults end, service must resume, and all data is read back from the disk alone.
+#![allow(clippy::wildcard_enum_match_arm, reason = "each check matches a few of many kinds of replies, faults and jobs")]
 
 mod asked;
 mod carry;
@@ -45,30 +47,30 @@ use crate::violation::Violation;
 use asked::Pending;
 use clients::{Client, Known};
 
-/// What happens at a time.
+/// A scheduled event of the single-node simulation.
 #[derive(Debug)]
 enum What {
-    /// A shard takes what has come.
+    /// A shard processes its inbox.
     Burst(ShardId),
-    /// Work of a disk ends.
+    /// A disk job completes.
     DiskEnd(ShardId, WorkId),
-    /// A timer rings, if it is still the one that is set.
+    /// A timer fires, unless it has been replaced.
     Timer(ShardId, u64),
     /// A request reaches a shard.
     Arrive(ShardId, Box<Request>),
     /// A message reaches a group of a shard.
     Message(ShardId, GroupId, GroupMessage),
-    /// A client does something.
+    /// A client performs its next action.
     Act(usize),
-    /// A fault happens, and will again or not.
+    /// A fault is injected, once or repeatedly.
     Mishap(Fault, Repeat),
-    /// A bit is put right.
+    /// Bit rot is reverted.
     Heal(ShardId),
     /// The node's process starts.
     Restart,
 }
 
-/// Whether a fault comes again.
+/// Selects whether a fault recurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Repeat {
     Yes,
@@ -80,7 +82,7 @@ struct Scheduled {
     at_us: u64,
     order: u64,
     node: u16,
-    /// The life of the node that it belongs to; `None` for what outlives it.
+    /// The node incarnation that the event belongs to, or `None` if the event survives restarts.
     life: Option<u32>,
     what: What,
 }
@@ -105,20 +107,20 @@ impl Ord for Scheduled {
     }
 }
 
-/// What a run did.
+/// Statistics of a single-node run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Requests sent.
+    /// Number of requests sent.
     pub operations: u64,
-    /// Appends acknowledged.
+    /// Number of appends acknowledged.
     pub acks: u64,
-    /// Events taken by shards.
+    /// Number of events processed by shards.
     pub events: u64,
-    /// Lives of nodes.
+    /// Number of process starts.
     pub lives: u64,
 }
 
-/// A simulated world.
+/// The state of a single-node simulation.
 #[derive(Debug)]
 pub struct World {
     rng: Rng,
@@ -136,23 +138,23 @@ pub struct World {
     last_token: u64,
     last_session: u64,
     attempts: Attempts,
-    /// What clients of some streams have written down, and which of it is not answered.
+    /// Client history of the recorded streams.
     pub history: History,
     recorded: BTreeMap<u64, (usize, OpId)>,
     faults_stopped: bool,
     clients_stopped: bool,
-    /// The log was full not long ago: clients make room.
+    /// Positive after a recent log-full error. Clients then trim or delete streams.
     pressure: u32,
-    /// Reached so far.
+    /// Coverage reached so far.
     pub coverage: Coverage,
-    /// Done so far.
+    /// Statistics so far.
     pub counts: Counts,
-    /// What happened.
+    /// Trace of the run.
     pub trace: Trace,
 }
 
 impl World {
-    /// The world of a plan.
+    /// Creates the simulation for a plan.
     #[must_use]
     pub fn new(plan: &Plan, trace: Trace) -> Self {
         let mut rng = Rng::new(plan.seed);
@@ -161,7 +163,7 @@ impl World {
         if plan.has_tier {
             swarm.add_tier(&plan.faults);
         }
-        // One more, for the streams whose history is kept.
+        // One extra basin holds the streams whose history is recorded.
         let basins = (0..=swarm.basins_count).map(|n| name(&format!("basin-{n:04}"))).collect();
         let streams = (0..swarm.streams_count).map(|n| stream_name(&format!("s{n}"))).collect();
         let known = vec![Known::default(); (swarm.basins_count + 1) * swarm.streams_count];
@@ -209,10 +211,11 @@ impl World {
         world
     }
 
-    /// Lives through all of it.
+    /// Runs the simulation to its end.
     ///
     /// # Errors
-    /// The first broken rule.
+    ///
+    /// Returns the first violated invariant.
     pub fn run(&mut self) -> Result<(), Violation> {
         self.run_until(self.end_us)?;
         self.finish()
@@ -234,7 +237,7 @@ impl World {
             return Ok(());
         }
         if next.life.is_some() && self.nodes[node].paused_until_us > self.now_us {
-            // A stopped process takes nothing in; its disk and its timers do not wait, but nobody hears them.
+            // A paused process receives nothing. Its disk and timers keep running, but their events are delayed.
             let at_us = self.nodes[node].paused_until_us;
             self.schedule_again(at_us, next);
             return Ok(());
@@ -275,7 +278,7 @@ impl World {
         self.queue.push(Reverse(Scheduled { at_us, order: self.order, ..next }));
     }
 
-    /// Schedules something of the node's present life.
+    /// Schedules an event for the node's current incarnation.
     fn soon(&mut self, after_us: u64, node: usize, what: What) {
         let life = self.nodes[node].life;
         self.schedule(self.now_us + after_us, node, Some(life), what);
@@ -286,7 +289,7 @@ impl World {
         self.trace.push(Entry { at_us: self.now_us, place, what, details });
     }
 
-    /// Simulated time so far, in microseconds.
+    /// Returns the simulated time so far, in microseconds.
     #[must_use]
     pub const fn simulated_us(&self) -> u64 {
         self.now_us

@@ -1,4 +1,5 @@
-//! What is written through, on its way into the buckets of its class: the real creates and the real count of zones, in bad weather.
+//! Simulated write-through to the buckets of a storage class. It runs the real conditional PUT and zone quorum code
+//! under injected faults.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,47 +9,48 @@ use tiering::{Failure, Name, Quorum, Sink, at_once, create};
 
 use crate::rng::Rng;
 
-/// How bad it is.
+/// Severity of the injected bucket faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Weather {
-    /// Nothing happens that may keep an append from being acknowledged: first attempts fail, one of three zones is away.
+    /// Faults that must not prevent an ack: first attempts fail, or one of three zones is down.
     Mild,
-    /// Most buckets are away, or say nothing of what they do.
+    /// Most buckets are down or lose their responses.
     Rough,
 }
 
-/// What has come of it.
+/// The result of a write-through.
 #[derive(Debug)]
 pub(crate) struct Written {
-    /// What each bucket has got.
+    /// The objects stored in each bucket.
     pub(crate) buckets: Vec<BTreeMap<String, Bytes>>,
-    /// Whether those who wait are told that it is there.
+    /// True if the write was acknowledged.
     pub(crate) is_told: bool,
 }
 
-/// What becomes of a create.
+/// The outcome of one conditional PUT attempt.
 #[derive(Debug, Clone, Copy)]
 enum Fate {
     Done,
-    /// A 500, a 503, credentials that have expired.
+    /// The request fails with a 500, a 503 or expired credentials.
     Refused,
-    /// It is done, and the answer is lost.
+    /// The object is stored, but the response is lost.
     Unheard,
-    /// S3's 409: somebody else seems to be at it.
+    /// S3's 409, which signals a concurrent writer.
     Conflict,
 }
 
-/// A bucket, and what becomes of the next creates, the last one first.
+/// A bucket, and a stack of the outcomes of its next PUT attempts.
 #[derive(Debug, Default)]
 struct Zone(Mutex<(BTreeMap<String, Bytes>, Vec<Fate>)>);
 
-/// Has objects come to so many buckets.
+/// Writes the objects to `buckets_count` buckets.
 ///
 /// # Panics
-/// When more is told than is there, or less than could be.
+///
+/// Panics if the write is acknowledged without a quorum, or is not acknowledged under mild faults.
 pub(crate) fn write(objects: &[(String, Bytes)], buckets_count: usize, weather: Weather, rng: &mut Rng) -> Written {
     let (mut quorum, mut buckets) = (Quorum::new(buckets_count, objects), Vec::new());
-    // The one that is away in mild weather, and the only one that is not in rough.
+    // The exceptional zone: the only one down under mild faults, and the only one up under severe faults.
     let odd = (buckets_count > 1 && rng.one_in(2)).then(|| rng.at(buckets_count));
     for at in 0..buckets_count {
         let is_away = (odd == Some(at)) == (weather == Weather::Mild);
@@ -58,7 +60,7 @@ pub(crate) fn write(objects: &[(String, Bytes)], buckets_count: usize, weather: 
             let bad = rng.pick(&[Fate::Refused, Fate::Unheard]);
             zone.inner().1 = if is_away { vec![Fate::Refused, bad] } else { vec![Fate::Done, first] };
             let created = at_once(create(&zone, name, object.clone()));
-            assert_eq!(created.is_ok(), !is_away, "a create that was {first:?} at first ends with {created:?}");
+            assert_eq!(created.is_ok(), !is_away, "a conditional PUT whose first attempt was {first:?} ended with {created:?}");
             created.iter().for_each(|()| quorum.created(at));
         }
         buckets.push(std::mem::take(&mut zone.inner().0));
@@ -66,11 +68,11 @@ pub(crate) fn write(objects: &[(String, Bytes)], buckets_count: usize, weather: 
     let (whole_count, is_told) = (buckets.iter().filter(|has| has.len() == objects.len()).count(), quorum.is_reached());
     assert!(
         !is_told || 2 * whole_count > buckets_count,
-        "it is acknowledged, and in {whole_count} of {buckets_count} buckets"
+        "the write was acknowledged but is in only {whole_count} of {buckets_count} buckets"
     );
     assert!(
         is_told || weather == Weather::Rough,
-        "it is not acknowledged, and in {whole_count} of {buckets_count} buckets"
+        "the write was not acknowledged under mild faults; it is in {whole_count} of {buckets_count} buckets"
     );
     Written { buckets, is_told }
 }
@@ -97,6 +99,6 @@ impl Sink for Zone {
     }
 
     async fn whole(&self, name: &str) -> Result<Bytes, Failure> {
-        self.inner().0.get(name).cloned().ok_or_else(|| Failure::Lost(format!("{name} is not there")))
+        self.inner().0.get(name).cloned().ok_or_else(|| Failure::Lost(format!("{name} does not exist")))
     }
 }

@@ -1,6 +1,6 @@
-//! Criterion benches of the tables that a log's index leaves memory for: bytes per row, searches, merges.
+//! Criterion benchmarks of the on-disk index tables: bytes per row, lookups and merges.
 //!
-//! `cargo bench -p millrace-table`
+//! Run with `cargo bench -p millrace-table`.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -22,7 +22,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// 64 streams that fill a segment together, 256 KiB of it to a row.
+/// Returns the rows of 64 streams that fill a segment together. Each row spans about 256 KiB.
 fn busy(segment: u64) -> Vec<Row> {
     let row = |stream: u64, window: u64| Row {
         end_seq_num: 400 * (512 * segment + window) + 400,
@@ -37,7 +37,7 @@ fn busy(segment: u64) -> Vec<Row> {
     (0..64).flat_map(|stream| (0..512).map(move |window| row(stream, window))).collect()
 }
 
-/// 100,000 streams that append 100 B in turns: a row for each append.
+/// Returns the rows of 100,000 streams that take turns appending 100 B. Each append has its own row.
 fn many(segment: u64) -> Vec<Row> {
     let row = |stream: u64, turn: u64| Row {
         span_bytes: 180,
@@ -54,7 +54,7 @@ fn many(segment: u64) -> Vec<Row> {
     (0..100_000).flat_map(|stream| (0..8).map(move |turn| row(stream, turn))).collect()
 }
 
-/// A record each of 700,000 streams, which were made in this order and write in another.
+/// Returns one record for each of 700,000 streams, which append in a different order than they were created.
 fn idle(segment: u64) -> Vec<Row> {
     let row = |stream: u64| {
         let turn = u64::from(noise(stream, 700_000));
@@ -69,7 +69,7 @@ fn idle(segment: u64) -> Vec<Row> {
     (0..700_000).map(|stream| row(8 * stream + segment)).collect()
 }
 
-/// A row of one record.
+/// Returns a row with a single record.
 fn first(stream: u64, first_seq_num: u64, segment: u64, offset: u64, timestamp: u64) -> Row {
     Row {
         key: Key { group: GroupId(1), stream: StreamId(stream << 32 | stream), first_seq_num },
@@ -90,7 +90,7 @@ const fn time(segment: u64) -> u64 {
     1_767_225_600_000 + segment * 20_480
 }
 
-/// Below `below`, and the same each time.
+/// Returns a deterministic pseudo-random number less than `below`.
 fn noise(seed: u64, below: u32) -> u32 {
     u32::try_from((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).expect("32 bits") % below
 }
@@ -135,25 +135,25 @@ fn of_one_segment(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<R
     group.throughput(Throughput::Bytes(image_bytes));
     group.bench_function(BenchmarkId::new("build", shape), |b| b.iter(|| build(1, black_box(&rows))));
     group.throughput(Throughput::Bytes(table::BLOCK_BYTES as u64));
-    group.bench_function(BenchmarkId::new("prove a block", shape), |b| {
+    group.bench_function(BenchmarkId::new("verify a block", shape), |b| {
         b.iter(|| disk.block(black_box(BlockAt { table: TableId(1), block: 3 })));
     });
     group.throughput(Throughput::Elements(1));
     let blocks: Vec<_> =
         (0..table.info().blocks_count).map(|block| disk.block(BlockAt { table: TableId(1), block })).collect();
     let mut keys = keys(&rows);
-    group.bench_function(BenchmarkId::new("search, blocks at hand", shape), |b| {
+    group.bench_function(BenchmarkId::new("search, blocks in memory", shape), |b| {
         b.iter(|| {
-            let key = keys.next().expect("without end");
+            let key = keys.next().expect("the iterator is infinite");
             blocks[table.search(&key) as usize].rows_from(&key).next()
         });
     });
     group.finish();
 }
 
-/// Keys of rows, in no order.
+/// Returns an infinite sequence of row keys in random order.
 fn keys(rows: &[Row]) -> impl Iterator<Item = Key> {
-    (0u64..).map(|at| rows[noise(at, u32::try_from(rows.len()).expect("fewer")) as usize].key)
+    (0u64..).map(|at| rows[noise(at, u32::try_from(rows.len()).expect("the row count fits in u32")) as usize].key)
 }
 
 fn of_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Vec<Row>) {
@@ -167,7 +167,7 @@ fn of_eight_segments(criterion: &mut Criterion, shape: &str, rows: fn(u64) -> Ve
     let mut keys = keys(&rows);
     group.bench_function(BenchmarkId::new("look up in eight, cached", shape), |b| {
         b.iter(|| {
-            let Key { group, stream, first_seq_num } = keys.next().expect("without end");
+            let Key { group, stream, first_seq_num } = keys.next().expect("the iterator is infinite");
             let seek = Seek { group, stream, from_seq_num: first_seq_num, goal: Goal::Any };
             let mut lookup = Lookup::new(seek, tables.iter().rev().cloned());
             loop {

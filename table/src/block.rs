@@ -1,10 +1,12 @@
-//! A block: sorted rows in 4 KiB, proved by a checksum (docs/format.md).
+//! Table blocks: sorted rows in 4 KiB, protected by a checksum (docs/reference/formats.md).
 //!
 //! ```text
-//! 0 crc u32 (over table id, number of the block, bytes 4..4096) | 4 rows u16 | 6 end of the rows u16
-//! 8 rows | zeros | for each 32nd row but the first, from the end of the block backwards: where it begins u16
+//! 0 crc u32 (over table id, block number, bytes 4..4096) | 4 rows u16 | 6 end of the rows u16
+//! 8 rows | zeros | offset u16 of each restart point except the first, stored backwards from the end of the block
 //! ```
-//! A row is written by what differs from the row before; each 32nd is written whole, so that a search decodes few.
+//!
+//! Each row is delta-encoded against the previous row. As in LevelDB, restart points bound the cost of a search: every
+//! 32nd row is encoded in full.
 
 use std::sync::Arc;
 
@@ -12,38 +14,37 @@ use crate::coding::{decode, encode};
 use crate::layout::{BLOCK_BYTES, Fence, TableId, Unreadable, u16_at, u32_at};
 use crate::row::{Key, Row};
 
-/// A block of a table that was proved: its checksum, that each of its rows is a possible one, that they are in order, and that
-/// they are those of the table's fence.
+/// A verified block: its checksum matches, and its rows are valid, sorted and consistent with the table's fence.
 #[derive(Debug, Clone)]
 pub struct Block(Arc<[u8; BLOCK_BYTES]>);
 
 impl Block {
-    /// Proves the bytes of block `number` of a table.
+    /// Verifies and parses block `number` of a table.
     pub(crate) fn parse(table: TableId, number: u32, bytes: &[u8], fence: &Fence) -> Result<Self, Unreadable> {
-        let bytes: &[u8; BLOCK_BYTES] = bytes.try_into().map_err(|_| Unreadable::Damaged("a block is not 4 KiB"))?;
+        let bytes: &[u8; BLOCK_BYTES] = bytes.try_into().map_err(|_| Unreadable::Damaged("table block is not 4 KiB"))?;
         if u32_at(bytes, 0) != crc(table, number, &bytes[4..]) {
-            return Err(Unreadable::Damaged("a block does not match its checksum"));
+            return Err(Unreadable::Damaged("table block checksum mismatch"));
         }
-        let found = summarise(bytes).ok_or(Unreadable::Damaged("rows of a block cannot be read"))?;
+        let found = summarise(bytes).ok_or(Unreadable::Damaged("table block contains invalid rows"))?;
         if found != *fence {
-            return Err(Unreadable::Damaged("a block does not hold the rows of its fence"));
+            return Err(Unreadable::Damaged("table block does not match its fence"));
         }
         Ok(Self(Arc::new(*bytes)))
     }
 
-    /// How many rows it has: at least one.
+    /// Returns the number of rows, which is at least one.
     #[must_use]
     pub fn rows_count(&self) -> usize {
         usize::from(u16_at(&*self.0, 4))
     }
 
-    /// All rows.
+    /// Iterates over all rows.
     #[must_use]
     pub fn rows(&self) -> Rows {
         Rows { block: self.clone(), at: Position::restart(&self.0, 0) }
     }
 
-    /// The rows from the last one on that is not greater than `key`; all rows when each is greater.
+    /// Iterates from the last row that is not greater than `key`, or from the first row if all rows are greater.
     #[must_use]
     pub fn rows_from(&self, key: &Key) -> Rows {
         let mut rows = Rows { block: self.clone(), at: self.restart_of(key) };
@@ -59,7 +60,7 @@ impl Block {
         rows
     }
 
-    /// The last row written whole that is not greater than `key`, or the first row.
+    /// Returns the last restart point whose row is not greater than `key`, or the first restart point.
     fn restart_of(&self, key: &Key) -> Position {
         let mut low = 0;
         let mut high = (self.rows_count() - 1) / RESTART_ROWS;
@@ -74,7 +75,7 @@ impl Block {
     }
 }
 
-/// Goes through the rows of a block.
+/// An iterator over the rows of a block.
 #[derive(Debug, Clone)]
 pub struct Rows {
     block: Block,
@@ -82,18 +83,18 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// The row that was given out last.
+    /// Returns the row that was yielded last.
     pub(crate) const fn current(&self) -> &Row {
         &self.at.row
     }
 
-    /// Goes to the next row.
+    /// Advances to the next row and returns it.
     pub(crate) fn advance(&mut self) -> Option<&Row> {
         if self.at.index == self.block.rows_count() {
             return None;
         }
         let row = self.at.next(&self.block.0);
-        assert!(row.is_some(), "a block is proved before its rows are read");
+        assert!(row.is_some(), "a block is verified before its rows are read");
         row
     }
 }
@@ -106,25 +107,25 @@ impl Iterator for Rows {
     }
 }
 
-/// Behind a row of a block, or before its first.
+/// A decoding position between two rows of a block, or before the first row.
 #[derive(Debug, Clone, Copy)]
 struct Position {
-    /// Of the next row.
+    /// Index of the next row.
     index: usize,
-    /// Of the next row.
+    /// Byte offset of the next row.
     offset: usize,
-    /// The row before it.
+    /// The previous row, which is the base for delta decoding.
     row: Row,
 }
 
 impl Position {
-    /// Before the row that is the `number`th of those written whole.
+    /// Returns the position of restart point `number`.
     fn restart(bytes: &[u8; BLOCK_BYTES], number: usize) -> Self {
         let offset = if number == 0 { HEADER_BYTES } else { usize::from(u16_at(bytes, BLOCK_BYTES - 2 * number)) };
         Self { index: number * RESTART_ROWS, offset, row: Row::NONE }
     }
 
-    /// Goes to the next row. `None` when there is none, of bytes that were not proved.
+    /// Decodes the next row. Returns `None` if the bytes, which may be unverified, do not contain one.
     fn next(&mut self, bytes: &[u8; BLOCK_BYTES]) -> Option<&Row> {
         let rows = bytes.get(..usize::from(u16_at(bytes, 6)))?;
         if self.index.is_multiple_of(RESTART_ROWS) {
@@ -136,7 +137,7 @@ impl Position {
     }
 }
 
-/// What a fence says of these rows; `None` when they are not what a builder writes.
+/// Validates the rows of a block and computes their fence. Returns `None` if the block is malformed.
 fn summarise(bytes: &[u8; BLOCK_BYTES]) -> Option<Fence> {
     let rows_count = usize::from(u16_at(bytes, 4));
     let restarts_count = rows_count.checked_sub(1)? / RESTART_ROWS;
@@ -160,10 +161,10 @@ fn summarise(bytes: &[u8; BLOCK_BYTES]) -> Option<Fence> {
     fence.filter(|_| at.offset == end)
 }
 
-/// Makes blocks, one after the other.
+/// Builds the blocks of a table, one at a time.
 #[derive(Debug)]
 pub(crate) struct BlockBuilder {
-    /// Header and rows so far.
+    /// The header and the rows encoded so far.
     bytes: Vec<u8>,
     restarts: Vec<u16>,
     rows_count: u16,
@@ -182,7 +183,8 @@ impl BlockBuilder {
         self.rows_count == 0
     }
 
-    /// Adds a row that belongs behind the last one; false when there is no room for it. An empty block has room for any.
+    /// Appends a row, which must sort after the previous row. Returns false if it does not fit. Any row fits in an
+    /// empty block.
     pub(crate) fn push(&mut self, row: &Row) -> bool {
         let is_restart = self.rows_count > 0 && usize::from(self.rows_count).is_multiple_of(RESTART_ROWS);
         let before = if is_restart { &Row::NONE } else { &self.before };
@@ -205,7 +207,7 @@ impl BlockBuilder {
         true
     }
 
-    /// Appends the block to `out` and begins the next one.
+    /// Appends the finished block to `out` and starts a new one.
     pub(crate) fn finish(&mut self, table: TableId, number: u32, out: &mut Vec<u8>) -> Fence {
         assert!(!self.is_empty(), "a block has a row");
         let end = u16::try_from(self.bytes.len()).expect("at most 4096");
@@ -224,14 +226,14 @@ impl BlockBuilder {
     }
 }
 
-/// Of a block that belongs elsewhere it is another.
+/// Computes a block's checksum. It covers the table ID and the block number, so a misplaced block fails verification.
 fn crc(table: TableId, number: u32, bytes: &[u8]) -> u32 {
     let place = crc32c::crc32c_append(crc32c::crc32c(&table.0.to_le_bytes()), &number.to_le_bytes());
     crc32c::crc32c_append(place, bytes)
 }
 
 const HEADER_BYTES: usize = 8;
-/// Each so many rows one is written whole.
+/// Number of rows between restart points.
 const RESTART_ROWS: usize = 32;
 
 #[cfg(test)]
@@ -246,7 +248,7 @@ mod tests {
         Row { key, end_seq_num: seq_num + 1, span_bytes, frames_bytes, frames_count, records_count, ..Row::NONE }
     }
 
-    /// A block of these rows, whatever they are.
+    /// Encodes rows into a block without validating them.
     fn block(rows: impl IntoIterator<Item = Row>) -> (Vec<u8>, Fence) {
         let (mut builder, mut bytes) = (BlockBuilder::new(), Vec::new());
         assert!(rows.into_iter().all(|row| builder.push(&row)));
@@ -263,9 +265,9 @@ mod tests {
     fn rows_that_no_table_may_have_are_refused_though_the_checksum_is_right() {
         let whole = RESTART_ROWS as u64;
         assert!(reads((0..=whole).map(row)));
-        assert!(!reads((0..whole).map(row).chain([row(whole - 1)])), "twice the same key");
+        assert!(!reads((0..whole).map(row).chain([row(whole - 1)])), "duplicate key");
         assert!(!reads((1..=whole).map(row).chain([row(0)])), "out of order");
-        assert!(!reads([row(0), Row { frames_count: 0, ..row(1) }]), "impossible");
+        assert!(!reads([row(0), Row { frames_count: 0, ..row(1) }]), "invalid row");
     }
 
     #[test]

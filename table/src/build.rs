@@ -1,4 +1,4 @@
-//! Makes a table of sorted rows, block by block: what memory keeps of it meanwhile is a block, its fences and its tallies.
+//! Streaming table builder. It keeps only the current block, the fences and the per-file statistics in memory.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,7 +11,7 @@ use crate::layout::{
 use crate::manifest::TableInfo;
 use crate::row::{BadRow, FileId, Key, Row};
 
-/// Takes rows in order and gives out the bytes of their table.
+/// Builds a table from sorted rows.
 #[derive(Debug)]
 pub struct Builder {
     id: TableId,
@@ -22,36 +22,36 @@ pub struct Builder {
     fences: Vec<Fence>,
     files: BTreeMap<FileId, FileTally>,
     summary: Summary,
-    /// Whole blocks that were not taken yet.
+    /// Finished blocks that have not been taken yet.
     out: Vec<u8>,
 }
 
-/// The end of a table that is whole.
+/// The result of finishing a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Built {
-    /// What the manifest says of it.
+    /// The table's manifest entry.
     pub info: TableInfo,
-    /// All bytes that [`Builder::take`] has not given out: they end the table.
+    /// The rest of the table: all bytes that [`TableBuilder::take`] has not returned.
     pub bytes: Vec<u8>,
 }
 
-/// Why a row is not in the table. The builder stays as it was.
+/// The reason why a row was rejected. The builder is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotAdded {
-    /// It does not belong behind the last one.
+    /// The row does not sort after the previous row.
     Unsorted,
-    /// It is not possible.
+    /// The row is invalid.
     Bad(BadRow),
-    /// The table has as many blocks, or points into as many files, as one may have.
+    /// The table has reached the maximum number of blocks or referenced files.
     Full,
 }
 
 impl fmt::Display for NotAdded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unsorted => f.write_str("rows of a table are not in order"),
+            Self::Unsorted => f.write_str("table rows are out of order"),
             Self::Bad(bad) => bad.fmt(f),
-            Self::Full => f.write_str("a table has no room for another row"),
+            Self::Full => f.write_str("table has reached its size limit"),
         }
     }
 }
@@ -59,7 +59,7 @@ impl fmt::Display for NotAdded {
 impl Error for NotAdded {}
 
 impl Builder {
-    /// Begins a table without rows.
+    /// Starts an empty table.
     #[must_use]
     pub fn new(id: TableId, level: u32) -> Self {
         Self {
@@ -75,10 +75,11 @@ impl Builder {
         }
     }
 
-    /// Adds a row behind the last one.
+    /// Appends a row.
     ///
     /// # Errors
-    /// When it does not belong there.
+    ///
+    /// Fails if the row is invalid or out of order, or if the table is full.
     pub fn push(&mut self, row: &Row) -> Result<(), NotAdded> {
         row.check().map_err(NotAdded::Bad)?;
         if self.last_key.is_some_and(|last| row.key <= last) {
@@ -92,7 +93,7 @@ impl Builder {
         if !self.block.push(row) {
             self.finish_block();
             let has_room = self.block.push(row);
-            assert!(has_room, "an empty block has room for any row");
+            assert!(has_room, "any row fits in an empty block");
         }
         self.last_key = Some(row.key);
         self.rows_count += 1;
@@ -101,20 +102,21 @@ impl Builder {
         Ok(())
     }
 
-    /// Says that the table speaks for this file, though it may have no row that points into it.
+    /// Records that the table covers `file`, even if no row points into that file.
     pub fn speak_for(&mut self, file: FileId) {
         if self.files.len() < FILES_MAX {
             self.files.entry(file).or_insert(FileTally::of(file));
         }
     }
 
-    /// The blocks that are whole and were not taken yet, in order: they belong behind those taken before.
+    /// Removes and returns the blocks finished since the last call. They follow the previously returned blocks in the
+    /// table.
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out)
     }
 
-    /// Ends the table; `None` when it has no row, since there is no table without one.
+    /// Finishes the table. Returns `None` if it has no rows, because a table cannot be empty.
     #[must_use]
     pub fn finish(mut self) -> Option<Built> {
         let last_key = self.last_key?;
@@ -129,7 +131,7 @@ impl Builder {
         let blocks_count = u32::try_from(self.fences.len()).expect("at most BLOCKS_MAX");
         let files_count = u32::try_from(self.files.len()).expect("at most FILES_MAX");
         let tail_bytes = tail_bytes(blocks_count, files_count);
-        let tail_len = usize::try_from(tail_bytes).expect("it is in memory");
+        let tail_len = usize::try_from(tail_bytes).expect("the tail fits in memory");
         self.out.resize(index_start + tail_len - FOOTER_BYTES, 0);
         let footer = Footer {
             id: self.id,

@@ -1,10 +1,11 @@
-//! Blocks that are kept in memory, within a budget, in two queues (2Q): who goes through a whole table once does not push out
-//! what others ask for again and again.
+//! A scan-resistant block cache that uses the 2Q algorithm (Johnson and Shasha, VLDB 1994).
 //!
-//! A block begins as *fresh*, in a queue that holds a quarter. When it leaves that queue its name is remembered; if it is
-//! asked for while it is, it is *proven*. Hits while it is fresh prove nothing: a reader takes many rows out of a block, one
-//! soon after the other. Proven blocks go round a clock: one that was hit since it was last looked at stays. Blocks of a table
-//! that is gone are not looked for: nobody asks for them any more, and so they leave.
+//! A new block enters the *probation* queue, a FIFO that gets a quarter of the capacity. When the block is evicted from
+//! there, its key stays in a *ghost* queue. A block that is fetched again while it is a ghost becomes *protected*. Hits
+//! during probation do not promote a block, because one reader takes many rows from a block in quick succession.
+//!
+//! Protected blocks are evicted with the CLOCK algorithm. Blocks of deleted tables are not removed explicitly; they
+//! receive no more hits and age out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,15 +13,15 @@ use crate::block::Block;
 use crate::cursor::BlockAt;
 use crate::layout::BLOCK_BYTES;
 
-/// Keeps blocks. The same calls in the same order keep the same blocks.
+/// A deterministic cache of table blocks: the same sequence of calls always retains the same blocks.
 #[derive(Debug)]
 pub struct BlockCache {
     blocks_max: usize,
     entries: BTreeMap<BlockAt, Entry>,
-    /// Oldest first.
+    /// The probation queue, oldest first.
     fresh: VecDeque<BlockAt>,
     proven: VecDeque<BlockAt>,
-    /// May name blocks that are proven now.
+    /// The ghost queue. It may contain keys of blocks that have since become protected.
     remembered: VecDeque<BlockAt>,
     hits_total: u64,
     misses_total: u64,
@@ -33,12 +34,12 @@ enum Entry {
         block: Block,
         was_hit: bool,
     },
-    /// It was fresh not long ago.
+    /// The block was recently evicted from the probation queue.
     Remembered,
 }
 
 impl BlockCache {
-    /// A cache that takes at most so many bytes of memory.
+    /// Creates a cache that uses at most `bytes_max` bytes of memory.
     #[must_use]
     pub const fn new(bytes_max: usize) -> Self {
         Self {
@@ -52,7 +53,7 @@ impl BlockCache {
         }
     }
 
-    /// The block, if it is here.
+    /// Returns the block if it is cached.
     pub fn get(&mut self, at: BlockAt) -> Option<Block> {
         let found = match self.entries.get_mut(&at) {
             Some(Entry::Fresh(block)) => Some(block.clone()),
@@ -66,7 +67,7 @@ impl BlockCache {
         found
     }
 
-    /// Takes in a block that was fetched, and lets go of others.
+    /// Inserts a fetched block and evicts others as needed.
     pub fn insert(&mut self, at: BlockAt, block: Block) {
         match self.entries.get(&at) {
             Some(Entry::Fresh(_) | Entry::Proven { .. }) => return,
@@ -82,25 +83,25 @@ impl BlockCache {
         self.shrink();
     }
 
-    /// Sets how many bytes of memory it may take.
+    /// Sets the memory limit in bytes and evicts blocks as needed.
     pub fn set_bytes_max(&mut self, bytes_max: usize) {
         self.blocks_max = bytes_max / COST_BYTES;
         self.shrink();
     }
 
-    /// Bytes of memory that it counts for now: never more than it may.
+    /// Returns the accounted memory use in bytes, which never exceeds the limit.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.blocks_count() * COST_BYTES
     }
 
-    /// Blocks that were here when they were asked for.
+    /// Returns the number of cache hits.
     #[must_use]
     pub const fn hits_total(&self) -> u64 {
         self.hits_total
     }
 
-    /// Blocks that were not.
+    /// Returns the number of cache misses.
     #[must_use]
     pub const fn misses_total(&self) -> u64 {
         self.misses_total
@@ -129,7 +130,7 @@ impl BlockCache {
     fn drop_fresh(&mut self) {
         let Some(at) = self.fresh.pop_front() else { return };
         let before = self.entries.insert(at, Entry::Remembered);
-        assert!(matches!(before, Some(Entry::Fresh(_))), "the queue of fresh blocks has those and no others");
+        assert!(matches!(before, Some(Entry::Fresh(_))), "the probation queue contains only blocks on probation");
         self.remembered.push_back(at);
     }
 
@@ -145,18 +146,18 @@ impl BlockCache {
                     return;
                 }
                 Some(Entry::Fresh(_) | Entry::Remembered) | None => {
-                    unreachable!("the queue of proven blocks has those and no others")
+                    unreachable!("the protected queue contains only protected blocks")
                 }
             }
         }
     }
 }
 
-/// A block, its place in the map and in a queue, and its share of the names that are remembered.
+/// Memory charged per block: the data, its map and queue entries, and its share of the ghost entries.
 const COST_BYTES: usize = BLOCK_BYTES + 192;
-/// Fresh blocks have one of so many parts.
+/// The probation queue gets 1/`PROBATION_DIVISOR` of the capacity.
 const FRESH_PART: usize = 4;
-/// As many names are remembered as one of so many parts of the blocks.
+/// The ghost queue holds keys for 1/`GHOST_DIVISOR` of the capacity.
 const REMEMBERED_PART: usize = 2;
 
 #[cfg(test)]
@@ -167,7 +168,7 @@ mod tests {
     use super::*;
     use crate::{Builder, FileId, Key, Place, Row, Table, TableId};
 
-    /// A block that can be told by the number in its only row.
+    /// Returns a block whose only row has the sequence number `number`.
     fn block(number: u32) -> Block {
         let row = Row {
             key: Key { group: GroupId(1), stream: StreamId(1), first_seq_num: number.into() },
@@ -189,7 +190,7 @@ mod tests {
         BlockAt { table: TableId(1), block }
     }
 
-    /// Asks for a block, and fetches it when it is not there; whether it was.
+    /// Looks up a block and inserts it on a miss. Returns true on a hit.
     fn ask(cache: &mut BlockCache, number: u32) -> bool {
         let Some(found) = cache.get(at(number)) else {
             cache.insert(at(number), block(number));
@@ -207,7 +208,7 @@ mod tests {
             (0..60).for_each(|number| _ = ask(&mut cache, 10_000 * round + number));
         }
         let before = cache.hits_total();
-        // Several rows out of each block, as a reader takes them.
+        // A reader takes several rows from each block.
         (2000..3000).for_each(|number| (0..5).for_each(|_| _ = ask(&mut cache, number)));
         assert_eq!(cache.hits_total() - before, 4000);
         assert_eq!((0..60).filter(|number| ask(&mut cache, *number)).count(), 60);
@@ -221,13 +222,13 @@ mod tests {
         let mut prove = |cache: &mut BlockCache, number: u32| {
             ask(cache, number);
             while cache.get(at(number)).is_some() {
-                ask(cache, others.next().expect("it leaves when others come"));
+                ask(cache, others.next().expect("other blocks eventually evict the block"));
             }
             ask(cache, number);
         };
         (0..6).for_each(|number| prove(&mut cache, number));
         assert_eq!(cache.proven, [0, 1, 2, 3, 4, 5].map(at));
-        // The one that was hit goes to the end once, the others give way in the order they came.
+        // The block that was hit gets a second chance. The others are evicted in FIFO order.
         assert!(ask(&mut cache, 1));
         (10..13).for_each(|number| prove(&mut cache, number));
         assert_eq!(cache.proven, [4, 5, 10, 11, 1, 12].map(at));

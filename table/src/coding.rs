@@ -1,29 +1,32 @@
-//! How a row is written: one byte of flags for what it has in common with the row before, varints for the rest
-//! (docs/format.md). A quiet stream's row of one record takes about 16 bytes, a busy stream's about 20.
+//! Delta encoding of rows (docs/reference/formats.md).
+//!
+//! A row is one byte of flags, which mark the fields that can be derived from the previous row, followed by varints for
+//! the other fields. A row takes about 16 bytes for a single record of a quiet stream, and about 20 bytes for a busy
+//! stream.
 
 use model::varint::{get, push};
 use model::{GroupId, StreamId};
 
 use crate::row::{FileId, Row};
 
-/// Group and stream are those of the row before.
+/// The group and stream equal those of the previous row.
 const SAME_STREAM: u8 = 1 << 0;
-/// The numbers begin where the row before ends; at 0, when that is another stream's.
+/// The row starts at the previous row's end sequence number, or at 0 if the stream differs.
 const FOLLOWS: u8 = 1 << 1;
-/// The file is that of the row before.
+/// The file equals that of the previous row.
 const SAME_FILE: u8 = 1 << 2;
-/// One frame of one record.
+/// The row has one frame with one record.
 const ONE: u8 = 1 << 3;
-/// No number is missing.
+/// The row has a record for every sequence number in its range.
 const DENSE: u8 = 1 << 4;
-/// The span is one frame, or frames without others between them.
+/// The span contains only this row's frames.
 const WHOLE: u8 = 1 << 5;
-/// The arrival is as far from the last timestamp as in the row before.
+/// The skew between arrival time and last timestamp equals that of the previous row.
 const SAME_SKEW: u8 = 1 << 6;
-/// Span and metered bytes are those of the row before.
+/// The span and metered sizes equal those of the previous row.
 const SAME_SIZE: u8 = 1 << 7;
 
-/// Appends `row`, which comes behind `before`.
+/// Appends the encoding of `row`, relative to `previous`, to `out`.
 pub(crate) fn encode(row: &Row, before: &Row, out: &mut Vec<u8>) {
     let flags = flags(row, before);
     let is = |flag| flags & flag != 0;
@@ -82,8 +85,10 @@ fn flags(row: &Row, before: &Row) -> u8 {
     .fold(0, |flags, (flag, holds)| if *holds { flags | flag } else { flags })
 }
 
-/// Reads what [`encode`] wrote at `at`: `row`, which is the row before, becomes it. Says where it ends; `None` when the bytes
-/// are cut off or overflow a field. Whether the row is a possible one, in its order, is left to [`Row::check`] and the reader.
+/// Decodes the row at offset `at`. On entry `row` is the previous row, and it is overwritten with the result.
+///
+/// Returns the end offset, or `None` if the input is truncated or a field overflows. The caller checks the row's
+/// validity ([`Row::check`]) and order.
 pub(crate) fn decode(bytes: &[u8], at: usize, row: &mut Row) -> Option<usize> {
     let flags = *bytes.get(at)?;
     let is = |flag| flags & flag != 0;
@@ -126,12 +131,13 @@ pub(crate) fn decode(bytes: &[u8], at: usize, row: &mut Row) -> Option<usize> {
     Some(fields.at)
 }
 
-/// Stream ids of a group often grow in both halves from row to row.
+/// Splits a stream ID into halves. They are delta-encoded separately, because both often grow from row to row.
 const fn halves(stream: StreamId) -> (u32, u32) {
     ((stream.0 >> 32) as u32, (stream.0 & 0xffff_ffff) as u32)
 }
 
-/// The stream of the row before as far as it helps: ids of different groups have nothing in common.
+/// Returns the base for the stream ID delta. It is zero in a new group, because the IDs of different groups are
+/// unrelated.
 fn stream_before(group: GroupId, before: &Row) -> (u32, u32) {
     if group == before.key.group { halves(before.key.stream) } else { (0, 0) }
 }
@@ -148,20 +154,21 @@ const fn offset_before(same_file: bool, before: &Row) -> u64 {
     if same_file { before.place.offset.wrapping_add(before.span_bytes as u64) } else { 0 }
 }
 
-/// Seconds from the last timestamp to the arrival: 0 where the server sets timestamps, steady where clients' clocks are off.
+/// Returns the seconds from the last timestamp to the arrival time. This is 0 for server-assigned timestamps, and
+/// constant for a client with a clock offset.
 fn skew(row: &Row) -> i64 {
     i64::from(row.arrived_s) - seconds(row.last_timestamp)
 }
 
 fn seconds(timestamp_ms: u64) -> i64 {
-    i64::try_from(timestamp_ms / 1000).expect("a thousandth of 64 bits fits into 63")
+    i64::try_from(timestamp_ms / 1000).expect("u64::MAX / 1000 fits in i64")
 }
 
 const fn difference(to: u64, from: u64) -> u64 {
     zigzag(to.wrapping_sub(from).cast_signed())
 }
 
-/// Small numbers of either sign become small ones.
+/// Applies zigzag encoding, which maps small signed values to small unsigned values.
 const fn zigzag(value: i64) -> u64 {
     (value << 1 ^ value >> 63).cast_unsigned()
 }
@@ -177,7 +184,7 @@ struct Varints<'a> {
 
 impl Varints<'_> {
     fn u64(&mut self) -> Option<u64> {
-        // Most are small.
+        // Fast path for one-byte values, which are the most common.
         if let Some(byte) = self.bytes.get(self.at).filter(|byte| **byte < 0x80) {
             self.at += 1;
             return Some(u64::from(*byte));

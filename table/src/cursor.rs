@@ -1,4 +1,4 @@
-//! A place in one table, from which rows are taken in order, with the block they are in.
+//! A cursor that iterates over the rows of one table and holds the current block.
 
 use std::sync::Arc;
 
@@ -8,23 +8,23 @@ use crate::row::{Key, Row};
 use crate::seek::Seek;
 use crate::table::Table;
 
-/// Which block of which table: what to fetch, and what a cache knows it by.
+/// Identifies a block of a table, for fetching and caching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockAt {
     /// The table.
     pub table: TableId,
-    /// The block's number in it.
+    /// The block's number within the table.
     pub block: u32,
 }
 
-/// How far a search has come.
+/// The result of one step of a lookup or merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// The next row.
     Found(Row),
-    /// This block is needed first.
+    /// The caller must fetch this block and step again.
     Need(BlockAt),
-    /// As many rows were looked at as was allowed; it goes on with the next step.
+    /// The row budget is exhausted. The next step continues from here.
     Paused,
     /// There are no more rows.
     Nothing,
@@ -38,18 +38,18 @@ pub(crate) struct TableCursor {
 
 #[derive(Debug, Clone)]
 enum At {
-    /// Nowhere yet.
+    /// Not positioned yet.
     Start,
-    /// Before this block.
+    /// At the start of a block that has not been loaded.
     Block(u32),
-    /// At a row of a block.
+    /// At a row of a loaded block.
     Row(u32, Rows),
     End,
 }
 
-/// What a cursor needs to have a row.
+/// The result of positioning a cursor.
 pub(crate) enum Peek {
-    /// It has one, or none is left.
+    /// The cursor is at a row or at the end.
     Ready,
     Need(BlockAt),
     Paused,
@@ -60,13 +60,13 @@ impl TableCursor {
         Self { table, at: At::Start }
     }
 
-    /// Begins with the block that has the last row before `key`, or the first behind it.
+    /// Creates a cursor at the block that has the last row not greater than `key`, or at the first block.
     pub(crate) fn from(table: Arc<Table>, key: &Key) -> Self {
         let at = At::Block(table.search(key));
         Self { table, at }
     }
 
-    /// The row it is at, once it is [`Peek::Ready`].
+    /// Returns the current row. Valid after [`CursorStatus::Ready`].
     pub(crate) const fn row(&self) -> Option<&Row> {
         match &self.at {
             At::Row(_, rows) => Some(rows.current()),
@@ -74,17 +74,17 @@ impl TableCursor {
         }
     }
 
-    /// Takes no more rows.
+    /// Moves the cursor to the end.
     pub(crate) fn end(&mut self) {
         self.at = At::End;
     }
 
-    /// Begins again.
+    /// Resets the cursor to its initial state.
     pub(crate) fn restart(&mut self) {
         self.at = At::Start;
     }
 
-    /// The block that it would read next.
+    /// Returns the block that the cursor needs next, if any.
     pub(crate) fn wants(&self, seek: Option<&Seek>) -> Option<BlockAt> {
         let block = match &self.at {
             At::Start => self.first(seek)?,
@@ -94,7 +94,8 @@ impl TableCursor {
         Some(BlockAt { table: self.table.info().id, block })
     }
 
-    /// Sees to it that it is at a row: of all of the table, or of the blocks that may hold what is sought.
+    /// Positions the cursor at a row, loading a block if necessary. With `seek`, skips the blocks that cannot contain a
+    /// match.
     pub(crate) fn ready(
         &mut self,
         seek: Option<&Seek>,
@@ -120,7 +121,7 @@ impl TableCursor {
         }
     }
 
-    /// Goes on behind the row it is at.
+    /// Advances past the current row.
     pub(crate) fn pass(&mut self, seek: Option<&Seek>, looks_left: &mut u32) {
         let At::Row(block, rows) = &mut self.at else { return };
         *looks_left = looks_left.saturating_sub(1);

@@ -1,13 +1,13 @@
-//! The end of a table: fences, tallies of files, footer (docs/format.md).
+//! The tail of a table: fences, per-file statistics and footer (docs/reference/formats.md).
 //!
 //! ```text
-//! blocks | fence* | tally* | zeros up to 128 bytes before a multiple of 4096 | footer
+//! blocks | fence* | stats* | zeros up to 128 bytes before a multiple of 4096 | footer
 //!
 //! key     group u32 | stream u64 | first_seq_num u64
 //! fence   key | max_timestamp u64 | max_arrived_s u32                               one per block: 32 bytes
-//! tally   file u64 | rows u64 | frames u64 | frames_bytes u64                       one per file: 32 bytes
+//! stats   file u64 | rows u64 | frames u64 | frames_bytes u64                       one per file: 32 bytes
 //! footer  0 magic "MRTABLE1" | 8 crc u32 (over bytes 12..128) | 12 version u32 | 16 table id u64 | 24 level u32
-//!         28 blocks u32 | 32 rows u64 | 40 image_bytes u64 | 48 files u32 | 52 index_crc u32 (over blocks' end..footer)
+//!         28 blocks u32 | 32 rows u64 | 40 image_bytes u64 | 48 files u32 | 52 index_crc u32 (fences up to the footer)
 //!         56 first key | 76 last key | 96 min_timestamp u64 | 104 max_timestamp u64 | 112 min_arrived_s u32
 //!         116 max_arrived_s u32 | 120 metered_bytes u64
 //! ```
@@ -19,16 +19,16 @@ use model::{GroupId, StreamId};
 
 use crate::row::{FileId, Key, Row};
 
-/// Names a table; never given twice.
+/// Identifies a table. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableId(pub u64);
 
-/// Why bytes are no table, block or manifest.
+/// The reason why a table, block or manifest cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreadable {
-    /// They are damaged, or something else.
+    /// The bytes are corrupt or of a different kind.
     Damaged(&'static str),
-    /// They are of a version that this program does not know.
+    /// The format version is not supported by this build.
     Version(u32),
 }
 
@@ -37,7 +37,8 @@ impl fmt::Display for Unreadable {
         match self {
             Self::Damaged(what) => f.write_str(what),
             Self::Version(version) => {
-                write!(f, "version {version} of the format is newer than this program, which reads {VERSION}")
+                write!(f, "table format version {version} is not supported: this build reads version {VERSION}; upgrade \
+                 Millrace")
             }
         }
     }
@@ -45,15 +46,15 @@ impl fmt::Display for Unreadable {
 
 impl Error for Unreadable {}
 
-/// What memory knows of a block, in 32 bytes.
+/// A fence pointer: the 32-byte in-memory index entry of one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fence {
     group: GroupId,
-    /// The youngest arrival of its rows.
+    /// The latest arrival time of the block's rows, in seconds since the Unix epoch.
     pub(crate) max_arrived_s: u32,
     stream: StreamId,
     first_seq_num: u64,
-    /// The greatest last timestamp of its rows.
+    /// The greatest last timestamp of the block's rows.
     pub(crate) max_timestamp: u64,
 }
 
@@ -63,7 +64,7 @@ impl Fence {
         Self { group, max_arrived_s: 0, stream, first_seq_num, max_timestamp: 0 }
     }
 
-    /// The key of its first row.
+    /// Returns the key of the block's first row.
     pub(crate) const fn first(&self) -> Key {
         Key { group: self.group, stream: self.stream, first_seq_num: self.first_seq_num }
     }
@@ -79,23 +80,23 @@ impl Fence {
         put_u32(out, self.max_arrived_s);
     }
 
-    /// Of 32 bytes.
+    /// Decodes a fence from 32 bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let (max_timestamp, max_arrived_s) = (u64_at(bytes, 20), u32_at(bytes, 28));
         Self { max_timestamp, max_arrived_s, ..Self::of(key_at(bytes, 0)) }
     }
 }
 
-/// What the rows of a table have in one file: what somebody who empties the file would have to copy.
+/// Totals over the rows of a table that point into one file. They give the cost of relocating that file's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileTally {
     /// The file.
     pub file: FileId,
-    /// Rows that point into it: at least one.
+    /// Number of rows that point into the file.
     pub rows_count: u64,
-    /// Their frames.
+    /// Number of frames in those rows.
     pub frames_count: u64,
-    /// Bytes of their frames.
+    /// Size of those frames in bytes.
     pub frames_bytes: u64,
 }
 
@@ -116,7 +117,7 @@ impl FileTally {
         }
     }
 
-    /// Of 32 bytes.
+    /// Decodes the statistics from 32 bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         Self {
             file: FileId(u64_at(bytes, 0)),
@@ -127,18 +128,18 @@ impl FileTally {
     }
 }
 
-/// What all rows of a table have in common.
+/// Statistics over all rows of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
-    /// The least first timestamp.
+    /// The smallest first timestamp.
     pub min_timestamp: u64,
     /// The greatest last timestamp.
     pub max_timestamp: u64,
-    /// The oldest of the rows' arrivals.
+    /// The earliest arrival time, in seconds since the Unix epoch.
     pub min_arrived_s: u32,
-    /// The youngest.
+    /// The latest arrival time, in seconds since the Unix epoch.
     pub max_arrived_s: u32,
-    /// Metered bytes in all.
+    /// Total metered bytes.
     pub metered_bytes: u64,
 }
 
@@ -171,7 +172,7 @@ pub(crate) struct Footer {
 }
 
 impl Footer {
-    /// Its bytes, with their checksum.
+    /// Returns the encoded footer and its checksum.
     pub(crate) fn encode(&self) -> (Vec<u8>, u32) {
         let mut out = Vec::with_capacity(FOOTER_BYTES);
         out.extend_from_slice(MAGIC);
@@ -191,18 +192,18 @@ impl Footer {
         put_u32(&mut out, self.summary.min_arrived_s);
         put_u32(&mut out, self.summary.max_arrived_s);
         put_u64(&mut out, self.summary.metered_bytes);
-        assert_eq!(out.len(), FOOTER_BYTES, "the footer's fields fill it");
+        assert_eq!(out.len(), FOOTER_BYTES, "the fields fill the footer exactly");
         let crc = crc32c::crc32c(&out[12..]);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
         (out, crc)
     }
 
-    /// The footer at the end of `tail`, with its checksum.
+    /// Decodes the footer at the end of `tail`, and returns it with its checksum.
     pub(crate) fn decode(tail: &[u8]) -> Result<(Self, u32), Unreadable> {
-        let bytes = tail.last_chunk::<FOOTER_BYTES>().ok_or(Unreadable::Damaged("a table is cut off"))?;
+        let bytes = tail.last_chunk::<FOOTER_BYTES>().ok_or(Unreadable::Damaged("table is truncated"))?;
         let crc = u32_at(bytes, 8);
         if bytes[..8] != *MAGIC || crc != crc32c::crc32c(&bytes[12..]) {
-            return Err(Unreadable::Damaged("a table's footer does not match its checksum"));
+            return Err(Unreadable::Damaged("table footer checksum mismatch"));
         }
         if u32_at(bytes, 12) != VERSION {
             return Err(Unreadable::Version(u32_at(bytes, 12)));
@@ -229,7 +230,7 @@ impl Footer {
     }
 }
 
-/// Bytes behind the blocks of a table with so many blocks and files.
+/// Returns the size in bytes of the tail, which follows the blocks.
 pub(crate) const fn tail_bytes(blocks_count: u32, files_count: u32) -> u64 {
     let index = (blocks_count as u64 + files_count as u64) * INDEX_ENTRY_BYTES as u64;
     (index + FOOTER_BYTES as u64).next_multiple_of(BLOCK_BYTES as u64)
@@ -249,7 +250,7 @@ pub(crate) fn put_key(out: &mut Vec<u8>, key: &Key) {
     put_u64(out, key.first_seq_num);
 }
 
-/// Who asks for a field has seen to it that the bytes are long enough.
+/// Reads a little-endian integer. Like the functions below, it panics if `bytes` is too short.
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }
@@ -267,18 +268,18 @@ pub(crate) fn key_at(bytes: &[u8], at: usize) -> Key {
     Key { group, stream, first_seq_num: u64_at(bytes, at + 12) }
 }
 
-/// Of tables and manifests; what changes the layout changes it.
+/// Format version of tables and manifests. Every layout change increments it.
 pub(crate) const VERSION: u32 = 1;
-/// Bytes of a block: what a device reads at least, so that each is one read and needs no alignment of its own.
+/// Size of a block in bytes. It is the minimum device read, so each block takes one aligned read.
 pub const BLOCK_BYTES: usize = 4096;
-/// Most blocks of a table: 64 GiB. A merge that would have more ends with an error.
+/// Maximum number of blocks in a table (64 GiB). A merge that exceeds it fails.
 pub(crate) const BLOCKS_MAX: usize = 1 << 24;
-/// Most files that a table points into: 128 TiB of log in segments of 128 MiB.
+/// Maximum number of files that a table references (128 TiB of log in 128 MiB segments).
 pub(crate) const FILES_MAX: usize = 1 << 20;
 pub(crate) const FOOTER_BYTES: usize = 128;
-/// A fence or a tally.
+/// Encoded size of a `Fence` or `FileStats`.
 pub(crate) const INDEX_ENTRY_BYTES: usize = 32;
-/// Bytes of a key.
+/// Encoded size of a key.
 pub(crate) const KEY_BYTES: usize = 20;
 const _: () = assert!(size_of::<Fence>() == INDEX_ENTRY_BYTES && size_of::<FileTally>() == INDEX_ENTRY_BYTES);
 const MAGIC: &[u8; 8] = b"MRTABLE1";

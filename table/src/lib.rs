@@ -1,12 +1,15 @@
-//! Immutable sorted tables of where records are in a log: the index of a stream that has left memory.
+//! The on-disk record index: immutable sorted tables, similar to the SSTables of an LSM tree (ADR 0010).
 //!
-//! A [`Row`] stands for frames of one stream that lie close together in one file. [`Builder`] makes a table of sorted rows,
-//! [`Table`] is what memory keeps of one (a fence for each block of 4 KiB), [`Set`] is all tables of a log with the
-//! [`Manifest`] that says so, [`Lookup`] finds a stream's rows in them, [`Merge`] makes one table of several, [`BlockCache`]
-//! keeps the blocks that are asked for again.
+//! A [`Row`] locates frames of one stream that are close together in one file.
 //!
-//! Everything here decides and nothing waits. Who wants a row says which blocks it has; the answer is a row, or the
-//! [`BlockAt`] to fetch before asking again:
+//! - [`TableBuilder`] builds a table from sorted rows.
+//! - [`Table`] is the in-memory part of a table, with one fence pointer per 4 KiB block.
+//! - [`TableSet`] holds all tables of a log, as listed in a [`Manifest`].
+//! - [`Lookup`] finds the rows of a stream, and [`Merge`] compacts several tables into one.
+//! - [`BlockCache`] caches frequently used blocks.
+//!
+//! The crate performs no I/O. The caller supplies the blocks that it has, and each step returns either a row or the
+//! [`BlockId`] to fetch before the next step:
 //!
 //! ```
 //! use model::{GroupId, StreamId};
@@ -18,7 +21,7 @@
 //!     end_seq_num: seq_num + 10,
 //!     first_timestamp: 1000 * seq_num,
 //!     last_timestamp: 1000 * seq_num + 9000,
-//!     place: Place { file: FileId(3), offset: 4160 + 200 * seq_num },
+//!     location: FileOffset { file: FileId(3), offset: 4160 + 200 * seq_num },
 //!     span_bytes: 1500,
 //!     frames_bytes: 1500,
 //!     frames_count: 1,
@@ -27,46 +30,50 @@
 //!     arrived_s: 1_767_225_600,
 //! };
 //!
-//! // A segment is sealed: its rows become a file.
-//! let mut set = Set::default();
-//! let mut builder = Builder::new(set.manifest().next_id(), 0);
+//! // Build a table from the rows of a sealed segment.
+//! let mut set = TableSet::default();
+//! let mut builder = TableBuilder::new(set.manifest().next_id(), 0);
 //! for seq_num in (0..1000).step_by(10) {
 //!     builder.push(&row(seq_num))?;
 //! }
-//! let Built { info, bytes: file } = builder.finish().expect("it has rows");
+//! let BuiltTable { info, bytes: file } = builder.finish().expect("the table has rows");
 //!
-//! // The list of tables is in force once it is durable; so it is after a start, with the tables that it names.
-//! let manifest = set.manifest().with(&Edit { add: vec![info], remove: vec![] })?;
+//! // Install the manifest once it is durable. Recovery does the same with all listed tables.
+//! let manifest = set.manifest().with_edit(&ManifestEdit { add: vec![info], remove: vec![] })?;
 //! let manifest = Manifest::decode(&manifest.encode())?;
 //! let tail = usize::try_from(info.tail_offset())?;
 //! set.install(manifest, [Table::open(&file[tail..])?])?;
 //!
-//! // A read from a timestamp on.
-//! let seek = Seek { group, stream, from_seq_num: 0, goal: Goal::Timestamp(555_000) };
+//! // Seek to a timestamp.
+//! let seek = Seek { group, stream, from_seq_num: 0, goal: SeekGoal::Timestamp(555_000) };
 //! let mut cache = BlockCache::new(64 << 20);
 //! let mut lookup = set.lookup(seek, FileId(3)..=FileId(3));
-//! let mut looks_left = 1000;
+//! let mut budget = 1000;
 //! let found = loop {
-//!     match lookup.step(|at| cache.get(at), |row| row.place.file >= FileId(2), &mut looks_left) {
-//!         Step::Need(at) => {
-//!             let table = set.table(at.table).expect("it is searched");
-//!             let start = usize::try_from(table.offset(at.block))?;
-//!             cache.insert(at, table.block(at.block, &file[start..start + BLOCK_BYTES])?);
+//!     match lookup.step(|id| cache.get(id), |row| row.location.file >= FileId(2), &mut budget) {
+//!         CursorStep::NeedBlock(id) => {
+//!             let table = set.table(id.table).expect("the lookup keeps the table alive");
+//!             let start = usize::try_from(table.offset(id.block))?;
+//!             cache.insert(id, table.block(id.block, &file[start..start + BLOCK_BYTES])?);
 //!         }
-//!         found @ (Step::Found(_) | Step::Nothing | Step::Paused) => break found,
+//!         found @ (CursorStep::Found(_) | CursorStep::Done | CursorStep::Paused) => break found,
 //!     }
 //! };
-//! assert_eq!(found, Step::Found(row(550)));
+//! assert_eq!(found, CursorStep::Found(row(550)));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A cache may have let go of a block before it is asked for: who waits for one keeps it until the next step.
+//! A cache may evict a block before the next step uses it, so the caller must hold a fetched block until that step.
 //!
-//! **The law of moved rows.** Rows of a stream overlap only where records were written again elsewhere: rows of the copies
-//! have a greater place, each covers numbers of one older row only, and together they cover all of it that is not trimmed.
-//! So of two rows that cover a number any whose file exists may be read, and of two with the same key the one with the
-//! greater place stands for both. A replica that has got records a second time, in other pieces, has left rows beside those which overlap
-//! in any way and are as true: [`Lookup::looking_back`] finds what one of them hides.
+//! # The relocation invariant
+//!
+//! Rows of a stream overlap only where records were relocated. A relocated row has a greater location than the original
+//! row and covers sequence numbers of only that row. Together, the relocated rows cover all untrimmed records of the
+//! original. Therefore, if two rows cover a sequence number, either may be read as long as its file exists. If two rows
+//! have the same key, the row with the greater location supersedes the other.
+//!
+//! There is one exception. A replica that received the same records twice, split differently, has equally valid rows
+//! that overlap arbitrarily. [`Lookup::with_lookback`] finds a row that such rows hide.
 
 #![forbid(unsafe_code)]
 

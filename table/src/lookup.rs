@@ -1,7 +1,8 @@
-//! Finds the rows of one stream in many tables, one after the other from a record, a timestamp or an arrival on.
+//! Lookup of one stream's rows across many tables, starting at a sequence number, timestamp or arrival time.
 //!
-//! Tables are asked from the newest to the oldest. A row that covers the number sought ends the search: the law of moved
-//! rows says that others that cover it are copies. Where none covers it, all tables are asked for the next one.
+//! Tables are searched from newest to oldest. A row that covers the target sequence number ends the search, because the
+//! relocation invariant (see the crate documentation) makes all other such rows copies. If no row covers the number,
+//! all tables are searched for the next row.
 
 use std::sync::Arc;
 
@@ -11,56 +12,62 @@ use crate::row::Row;
 use crate::seek::{Goal, Seek};
 use crate::table::Table;
 
-/// A search that goes on from step to step, and from row to row. It holds a block of each table that it has asked.
+/// A resumable search that yields rows in order. It holds one block of each table that it has searched.
 #[derive(Debug, Clone)]
 pub struct Lookup {
-    /// Moves on behind each row that is found.
+    /// The current target. It advances past each row that is found.
     seek: Seek,
-    /// Newest first.
+    /// One cursor per table, newest first.
     cursors: Vec<TableCursor>,
-    /// So many numbers before what is sought each table is entered.
+    /// Each table is searched from this many sequence numbers before the target.
     back: u64,
 }
 
 impl Lookup {
-    /// Begins a search in these tables, which are given from the newest to the oldest.
+    /// Starts a lookup in tables that are ordered from newest to oldest.
     #[must_use]
     pub fn new(seek: Seek, newest_first: impl IntoIterator<Item = Arc<Table>>) -> Self {
         Self { seek, cursors: newest_first.into_iter().map(TableCursor::new).collect(), back: 0 }
     }
 
-    /// The same search from its beginning, for rows that overlap in any way: a row of up to `numbers_count` numbers is found though shorter ones
-    /// begin within it. It looks at all rows of as many numbers, until it has found one.
+    /// Restarts the lookup so that it tolerates arbitrarily overlapping rows.
+    ///
+    /// A row that spans up to `seq_nums_count` sequence numbers is found even if shorter rows start inside it. Until
+    /// the first match, the lookup scans all rows within that distance before the target.
     #[must_use]
     pub fn looking_back(mut self, seek: Seek, numbers_count: u64) -> Self {
         self.cursors.iter_mut().for_each(TableCursor::restart);
         Self { seek, back: numbers_count, ..self }
     }
 
-    /// Whether it is [`Lookup::looking_back`].
+    /// Returns true if [`Lookup::with_lookback`] is in effect.
     #[must_use]
     pub const fn looks_back(&self) -> bool {
         self.back > 0
     }
 
-    /// Where tables are entered.
+    /// Returns the position at which the search of each table starts.
     const fn entrance(&self) -> Seek {
         Seek { from_seq_num: self.seek.from_seq_num.saturating_sub(self.back), ..self.seek }
     }
 
-    /// What is sought now.
+    /// Returns the current target.
     #[must_use]
     pub const fn seek(&self) -> &Seek {
         &self.seek
     }
 
-    /// The blocks that tables not asked yet would be asked for: who fetches them at once has the answer with the next step.
+    /// Returns the blocks that the lookup may need next, at most one per table. Fetching them together lets the next
+    /// step finish the search.
     pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
         self.cursors.iter().filter_map(|cursor| cursor.wants(Some(&self.entrance())))
     }
 
-    /// Finds the next row. `blocks` has what was fetched; at least the block that the step before asked for. Rows that are not
-    /// to `keep` are passed over: their files are gone. Takes one of `looks_left` for each row that is looked at.
+    /// Finds the next row.
+    ///
+    /// `blocks` supplies fetched blocks, and must have at least the block that the previous step requested. Rows for
+    /// which `keep` returns false, such as rows of deleted files, are skipped. Each examined row takes one unit of
+    /// `budget`.
     pub fn step(
         &mut self,
         mut blocks: impl FnMut(BlockAt) -> Option<Block>,
@@ -86,7 +93,7 @@ impl Lookup {
         }
         let Some(row) = next else { return Step::Nothing };
         if seek.goal != Goal::Any {
-            // What did not reach the goal may lie behind the row that did, where arrivals are not in order.
+            // Arrival times are not monotonic, so the cursors may have skipped rows that follow the matching row.
             seek.goal = Goal::Any;
             cursors.iter_mut().for_each(TableCursor::restart);
         }
@@ -96,7 +103,7 @@ impl Lookup {
     }
 }
 
-/// Takes a cursor to the first row that is sought and to be kept.
+/// Advances a cursor to the first row that matches `seek` and passes `keep`.
 fn next_wanted(
     cursor: &mut TableCursor,
     (entrance, seek): (&Seek, &Seek),
@@ -125,7 +132,7 @@ fn next_wanted(
     }
 }
 
-/// Whether a row comes before another for who wants what is at `from_seq_num` and above. Of copies the newer one does.
+/// Returns true if `a` precedes `b` for a read that starts at `from_seq_num`. Of two copies, the newer comes first.
 fn comes_before(a: &Row, b: &Row, from_seq_num: u64) -> bool {
     let rank = |row: &Row| (row.key.first_seq_num.max(from_seq_num), std::cmp::Reverse(row.place));
     rank(a) < rank(b)

@@ -1,11 +1,11 @@
-//! Which tables a log has, which of them to merge next, and how that is written down (docs/format.md).
+//! The manifest: the list of a log's tables, its encoding (docs/reference/formats.md), and the compaction policy.
 //!
-//! Tables are in the order of the files that they point into, and no two share a file. A table of one segment has level 0;
-//! eight neighbours of a level become one of the next, so there are at most seven of a level or so, and a place is found in
-//! log8(n) levels.
+//! Tables are ordered by the files that they reference, and no two tables share a file. Compaction is tiered: the table
+//! of one segment has level 0, and eight adjacent tables of one level merge into one table of the next level. Each
+//! level therefore has at most about seven tables, and there are log8(n) levels.
 //!
 //! ```text
-//! 0 magic "MRTABS01" | 8 crc u32 (over everything behind it) | 12 version u32 | 16 next id u64 | 24 tables u32 | table*
+//! 0 magic "MRTABS01" | 8 crc u32 (over all following bytes) | 12 version u32 | 16 next id u64 | 24 tables u32 | table*
 //! table   id u64 | level u32 | blocks u32 | rows u64 | files u32 | footer_crc u32 | first file u64 | last file u64
 //!         | first key | last key                                                    88 bytes
 //! ```
@@ -20,24 +20,24 @@ use crate::layout::{
 };
 use crate::row::{FileId, Key};
 
-/// What a manifest says of a table: enough to find its end, and to know that it is the right one.
+/// The manifest entry of a table. It suffices to locate the table's tail and to verify the table's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TableInfo {
-    /// Its name.
+    /// The table's ID.
     pub id: TableId,
-    /// How often its rows were merged.
+    /// The compaction level: the number of times that the rows have been merged.
     pub level: u32,
-    /// Blocks; they begin the table.
+    /// Number of blocks. The blocks are at the start of the table.
     pub blocks_count: u32,
-    /// Rows.
+    /// Number of rows.
     pub rows_count: u64,
-    /// Files that rows point into.
+    /// Number of files that the table references.
     pub files_count: u32,
-    /// The checksum of its footer, which covers all else but the blocks.
+    /// The checksum of the footer, which covers everything except the blocks.
     pub footer_crc: u32,
-    /// The first of the files.
+    /// The lowest referenced file.
     pub first_file: FileId,
-    /// The last of the files.
+    /// The highest referenced file.
     pub last_file: FileId,
     /// The key of the first row.
     pub first_key: Key,
@@ -61,19 +61,19 @@ impl TableInfo {
         }
     }
 
-    /// Where what [`crate::Table::open`] needs begins: behind the blocks.
+    /// Returns the offset of the tail, which follows the blocks and is the input of [`crate::Table::open`].
     #[must_use]
     pub const fn tail_offset(&self) -> u64 {
         self.blocks_count as u64 * BLOCK_BYTES as u64
     }
 
-    /// Bytes of the table: a multiple of 4096.
+    /// Returns the size of the table in bytes, a multiple of 4096.
     #[must_use]
     pub const fn image_bytes(&self) -> u64 {
         self.tail_offset() + tail_bytes(self.blocks_count, self.files_count)
     }
 
-    /// The files that it may point into.
+    /// Returns the range of files that the table may reference.
     #[must_use]
     pub const fn files(&self) -> RangeInclusive<FileId> {
         self.first_file..=self.last_file
@@ -112,41 +112,41 @@ impl TableInfo {
     }
 }
 
-/// The tables of a log. A value: a change makes another one, which is in force once it is durable.
+/// An immutable list of the tables of a log. An edit produces a new manifest, which takes effect once it is durable.
 ///
-/// Invariant: `tables` are in the order of their files and share none; ids are unique and below `next_id`.
+/// Invariant: `tables` are ordered by file and share no file, and their IDs are unique and less than `next_id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
     next_id: u64,
     tables: Vec<TableInfo>,
 }
 
-/// What changes at once: a merge adds one table and removes eight.
+/// An atomic change to a manifest. For example, a merge adds one table and removes eight.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Edit {
-    /// Tables that are new.
+    /// The tables to add.
     pub add: Vec<TableInfo>,
-    /// Tables that go.
+    /// The tables to remove.
     pub remove: Vec<TableId>,
 }
 
-/// Why a manifest cannot be changed so.
+/// The reason why an edit was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadEdit {
-    /// A table that goes is not there.
+    /// A table to remove is not in the manifest.
     Missing(TableId),
-    /// The name of a new table was given before.
+    /// The ID of a new table has been used before.
     Known(TableId),
-    /// A new table points into the files of another, or its range of files is none.
+    /// The file range of a new table is empty or overlaps that of another table.
     SharesFiles(TableId),
 }
 
 impl fmt::Display for BadEdit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing(id) => write!(f, "table {} is not there", id.0),
-            Self::Known(id) => write!(f, "a table {} was there before", id.0),
-            Self::SharesFiles(id) => write!(f, "table {} points into files of another table", id.0),
+            Self::Missing(id) => write!(f, "table {} is not in the manifest", id.0),
+            Self::Known(id) => write!(f, "table ID {} has already been used", id.0),
+            Self::SharesFiles(id) => write!(f, "the file range of table {} is empty or overlaps another table", id.0),
         }
     }
 }
@@ -156,9 +156,9 @@ impl Error for BadEdit {}
 /// Tables to merge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MergePlan {
-    /// Neighbours, oldest first.
+    /// Adjacent tables, oldest first.
     pub inputs: Vec<TableId>,
-    /// The level of the table that takes their place.
+    /// The level of the output table.
     pub level: u32,
 }
 
@@ -169,22 +169,24 @@ impl Default for Manifest {
 }
 
 impl Manifest {
-    /// The tables, those of the oldest files first.
+    /// Returns the tables, ordered by file from oldest to newest.
     #[must_use]
     pub fn tables(&self) -> &[TableInfo] {
         &self.tables
     }
 
-    /// An id that no table has had, as far as manifests know: files of higher ones are left over and go at start.
+    /// Returns the lowest ID above all IDs that any manifest has listed. Table files from this ID on are orphans and
+    /// are deleted at startup.
     #[must_use]
     pub const fn next_id(&self) -> TableId {
         TableId(self.next_id)
     }
 
-    /// The manifest with this change.
+    /// Returns the manifest that results from `edit`.
     ///
     /// # Errors
-    /// When the tables are not there that go, or are not new that come: nothing is changed then.
+    ///
+    /// Fails if a removed table is missing, or if an added table reuses an ID or overlaps another table.
     pub fn with(&self, edit: &Edit) -> Result<Self, BadEdit> {
         let mut tables = self.tables.clone();
         for id in &edit.remove {
@@ -206,21 +208,22 @@ impl Manifest {
         Ok(Self { next_id, tables })
     }
 
-    /// Eight neighbours of the lowest level that has so many, the oldest of them; not those that are being merged already.
+    /// Selects the oldest eight adjacent tables of the lowest level that has eight, skipping tables that are already
+    /// being merged.
     #[must_use]
     pub fn next_merge(&self, is_busy: impl Fn(TableId) -> bool) -> Option<MergePlan> {
         let may_go = |run: &&[TableInfo]| {
             let is_one_level = run.iter().all(|table| table.level == run[0].level && !is_busy(table.id));
             let blocks_count = run.iter().map(|table| table.blocks_count as usize).sum::<usize>();
             let files_count = run.iter().map(|table| table.files_count as usize).sum::<usize>();
-            // Rows take some more or less when their neighbours are others: far from the bounds no merge meets one.
+            // The encoded size of a row depends on its neighbours. Half the block limit leaves enough margin for that.
             is_one_level && blocks_count <= BLOCKS_MAX / 2 && files_count <= FILES_MAX
         };
         let run = self.tables.windows(MERGE_TABLES).filter(may_go).min_by_key(|run| run[0].level)?;
         Some(MergePlan { inputs: run.iter().map(|table| table.id).collect(), level: run[0].level + 1 })
     }
 
-    /// Tables none of whose files is there any more: they can go as they are.
+    /// Returns the tables whose files have all been deleted. These tables can be removed without a merge.
     pub fn without_files(
         &self,
         mut has_any: impl FnMut(RangeInclusive<FileId>) -> bool,
@@ -228,7 +231,7 @@ impl Manifest {
         self.tables.iter().filter(move |table| !has_any(table.files())).map(|table| table.id)
     }
 
-    /// Its bytes.
+    /// Encodes the manifest.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES + self.tables.len() * TABLE_BYTES);
@@ -236,27 +239,28 @@ impl Manifest {
         put_u32(&mut out, 0);
         put_u32(&mut out, VERSION);
         put_u64(&mut out, self.next_id);
-        put_u32(&mut out, u32::try_from(self.tables.len()).expect("tables are few: each has a file of its own"));
+        put_u32(&mut out, u32::try_from(self.tables.len()).expect("the table count fits in u32"));
         self.tables.iter().for_each(|table| table.encode(&mut out));
         let crc = crc32c::crc32c(&out[12..]);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// Reads it back.
+    /// Decodes a manifest.
     ///
     /// # Errors
-    /// When the bytes are not what [`Manifest::encode`] wrote.
+    ///
+    /// Fails if the bytes are corrupt or have an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         if bytes.len() < HEADER_BYTES || bytes[..8] != *MAGIC || u32_at(bytes, 8) != crc32c::crc32c(&bytes[12..]) {
-            return Err(Unreadable::Damaged("a list of tables does not match its checksum"));
+            return Err(Unreadable::Damaged("table manifest checksum mismatch"));
         }
         if u32_at(bytes, 12) != VERSION {
             return Err(Unreadable::Version(u32_at(bytes, 12)));
         }
         let tables = &bytes[HEADER_BYTES..];
         if tables.len() as u64 != u64::from(u32_at(bytes, 24)) * TABLE_BYTES as u64 {
-            return Err(Unreadable::Damaged("a list of tables has not the length that it says"));
+            return Err(Unreadable::Damaged("table manifest length does not match its table count"));
         }
         let all = Edit { add: tables.chunks(TABLE_BYTES).map(TableInfo::decode).collect(), remove: Vec::new() };
         let manifest = Self { next_id: 0, tables: Vec::new() };
@@ -265,12 +269,12 @@ impl Manifest {
             Ok(manifest) if manifest.next_id <= next_id && manifest.tables == all.add => {
                 Ok(Self { next_id, ..manifest })
             }
-            Ok(_) | Err(_) => Err(Unreadable::Damaged("a list of tables contradicts itself")),
+            Ok(_) | Err(_) => Err(Unreadable::Damaged("table manifest is inconsistent")),
         }
     }
 }
 
-/// So many tables become one.
+/// Number of input tables of a merge.
 pub const MERGE_TABLES: usize = 8;
 const MAGIC: &[u8; 8] = b"MRTABS01";
 const HEADER_BYTES: usize = 28;
@@ -299,7 +303,7 @@ mod tests {
         manifest.with(&Edit { add: add.to_vec(), remove: remove.iter().copied().map(TableId).collect() })
     }
 
-    /// Tables of a file each.
+    /// Returns a manifest with one single-file table for each of `levels`.
     fn of(levels: &[u32]) -> Manifest {
         let tables: Vec<_> = (1..).zip(levels).map(|(id, level)| table(id, *level, 10 * id, 10 * id)).collect();
         with(&Manifest::default(), &tables, &[]).unwrap()

@@ -1,4 +1,4 @@
-//! Makes one table of several, in bounded steps and bounded memory: a block of each is there, and the block being built.
+//! K-way merge of tables, in bounded steps and bounded memory. It holds one block per input table and the output block.
 
 use std::sync::Arc;
 
@@ -8,31 +8,34 @@ use crate::cursor::{BlockAt, Peek, Step, TableCursor};
 use crate::row::{Key, Row};
 use crate::table::Table;
 
-/// All rows of several tables in order, each key once. Also how a sweep goes through the rows of one table.
+/// Iterates over the rows of several tables in key order, yielding each key once. The liveness scan also uses it for a
+/// single table.
 #[derive(Debug)]
 pub struct Union(Vec<TableCursor>);
 
 impl Union {
-    /// Begins with the first row. The order of the tables does not matter: of rows with the same key the one with the
-    /// greatest place is given out.
+    /// Starts at the first row. The order of the tables is irrelevant: among rows with equal keys, the greatest
+    /// location wins.
     #[must_use]
     pub fn new(tables: impl IntoIterator<Item = Arc<Table>>) -> Self {
         Self(tables.into_iter().map(TableCursor::new).collect())
     }
 
-    /// The same, but not from the beginning: with the first row that is not less than `key`, or a few before it.
+    /// Starts at the first row that is not less than `key`, or up to one block earlier.
     #[must_use]
     pub fn from(tables: impl IntoIterator<Item = Arc<Table>>, key: &Key) -> Self {
         Self(tables.into_iter().map(|table| TableCursor::from(table, key)).collect())
     }
 
-    /// The blocks that are needed next, as far as they are not here.
+    /// Returns the blocks that are needed next and are not loaded yet.
     pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
         self.0.iter().filter_map(|cursor| cursor.wants(None))
     }
 
-    /// Gives out the next row that is to `keep`. `blocks` has what was fetched; at least the block that the step before asked
-    /// for. Takes one of `looks_left` for each row that is looked at.
+    /// Returns the next row that passes `keep`.
+    ///
+    /// `blocks` supplies fetched blocks, and must have at least the block that the previous step requested. Each
+    /// examined row takes one unit of `budget`.
     pub fn step(
         &mut self,
         mut blocks: impl FnMut(BlockAt) -> Option<Block>,
@@ -68,38 +71,38 @@ impl Union {
     }
 }
 
-/// A table in the making, out of others.
+/// A merge of several tables into a new table.
 #[derive(Debug)]
 pub struct Merge {
     rows: Union,
     builder: Builder,
 }
 
-/// How far a merge has come.
+/// The result of one step of a merge.
 #[derive(Debug)]
 pub enum Progress {
-    /// This block is needed first.
+    /// The caller must fetch this block and step again.
     Need(BlockAt),
-    /// As many rows were looked at as was allowed.
+    /// The row budget is exhausted.
     Paused,
-    /// All rows are in the table.
+    /// All rows have been merged.
     Done,
 }
 
 impl Merge {
-    /// Begins to merge these tables, which keep within what [`crate::Manifest::next_merge`] puts together.
+    /// Starts a merge. The inputs must respect the size limits of [`crate::Manifest::next_merge`].
     #[must_use]
     pub fn new(tables: impl IntoIterator<Item = Arc<Table>>, builder: Builder) -> Self {
         Self { rows: Union::new(tables), builder }
     }
 
-    /// See [`Union::wants`].
+    /// Returns the blocks that are needed next. See [`MergingCursor::needed_blocks`].
     pub fn wants(&self) -> impl Iterator<Item = BlockAt> {
         self.rows.wants()
     }
 
-    /// Merges on. Rows that are not to `keep` are left out: what they stand for was trimmed, its stream or group is gone, or
-    /// its file is.
+    /// Continues the merge. Rows for which `keep` returns false are dropped: their records were trimmed, or their
+    /// stream, group or file was deleted.
     pub fn step(
         &mut self,
         mut blocks: impl FnMut(BlockAt) -> Option<Block>,
@@ -108,7 +111,7 @@ impl Merge {
     ) -> Progress {
         loop {
             match self.rows.step(&mut blocks, &mut keep, looks_left) {
-                Step::Found(row) => self.builder.push(&row).expect("rows of tables come in order and fit a table"),
+                Step::Found(row) => self.builder.push(&row).expect("merged rows are sorted and fit in one table"),
                 Step::Need(at) => return Progress::Need(at),
                 Step::Paused => return Progress::Paused,
                 Step::Nothing => return Progress::Done,
@@ -116,13 +119,13 @@ impl Merge {
         }
     }
 
-    /// Blocks that are whole and were not taken yet; see [`Builder::take`].
+    /// Removes and returns the finished blocks. See [`TableBuilder::take`].
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
         self.builder.take()
     }
 
-    /// The end of the table, once the merge is [`Progress::Done`]; `None` when no row was kept.
+    /// Finishes the table after [`MergeProgress::Done`]. Returns `None` if no row was kept.
     #[must_use]
     pub fn finish(self) -> Option<Built> {
         self.builder.finish()

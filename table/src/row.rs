@@ -1,87 +1,88 @@
-//! A row: where some records of one stream are.
+//! Index rows. A row gives the location of a range of one stream's records.
 
 use std::error::Error;
 use std::fmt;
 
 use model::{GroupId, StreamId};
 
-/// A file of frames: a segment of a log, or a chunk of the tier. Numbers only grow: what is written later has a greater one.
+/// Identifies a file of frames: a log segment or a tier chunk. A file that is written later has a greater ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
-/// What rows are sorted by.
+/// The sort key of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// The group that the stream belongs to.
     pub group: GroupId,
     /// The stream.
     pub stream: StreamId,
-    /// The number of the first record.
+    /// Sequence number of the first record.
     pub first_seq_num: u64,
 }
 
 impl Key {
-    /// No key is less.
+    /// The smallest key.
     pub const MIN: Self = Self { group: GroupId(0), stream: StreamId(0), first_seq_num: 0 };
 
-    /// Whether both are of the same stream.
+    /// Returns true if the key belongs to the given stream.
     #[must_use]
     pub const fn is_of(&self, group: GroupId, stream: StreamId) -> bool {
         self.group.0 == group.0 && self.stream.0 == stream.0
     }
 }
 
-/// Where a row's first frame is. Of two copies the one with the greater place is newer.
+/// The location of a row's first frame. Of two copies, the one with the greater location is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// In which file.
+    /// The file that contains the frame.
     pub file: FileId,
-    /// How far into it.
+    /// Byte offset within the file.
     pub offset: u64,
 }
 
-/// Frames of one stream that lie close together in one file.
+/// An index entry for frames of one stream that are close together in one file.
 ///
-/// Numbers need not be dense: what was trimmed or compacted is missing between rows and within them.
+/// Sequence numbers need not be dense: trimming and compaction leave gaps between rows and within rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
-    /// Whose, and from which record on.
+    /// The stream and the first sequence number.
     pub key: Key,
-    /// The number behind the last record.
+    /// The sequence number after the last record.
     pub end_seq_num: u64,
     /// The first record's timestamp.
     pub first_timestamp: u64,
     /// The last record's timestamp.
     pub last_timestamp: u64,
-    /// The first frame.
+    /// The location of the first frame.
     pub place: Place,
-    /// Bytes from there to the end of the last frame. Frames of others may lie between.
+    /// Bytes from the start of the first frame to the end of the last. The span may include frames of other streams.
     pub span_bytes: u32,
-    /// Bytes of the frames themselves: what a copy of them takes.
+    /// Size in bytes of this row's own frames, which is the cost of relocating them.
     pub frames_bytes: u32,
-    /// Frames.
+    /// Number of frames.
     pub frames_count: u32,
-    /// Records: at most as many as there are numbers, none when all were compacted.
+    /// Number of records. It is at most the length of the sequence number range, and zero if all records were
+    /// compacted.
     pub records_count: u32,
-    /// Metered bytes of the records. An index that did not count them says 0.
+    /// Metered bytes of the records, or 0 if the index did not count them.
     pub metered_bytes: u32,
-    /// When the youngest frame arrived, in seconds since the Unix epoch.
+    /// Arrival time of the newest frame, in seconds since the Unix epoch.
     pub arrived_s: u32,
 }
 
-/// What is wrong with a row.
+/// The reason why a row is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadRow {
-    /// The numbers end where they begin or before, or hold fewer records than are counted.
+    /// The sequence number range is empty, or shorter than the record count.
     Numbers,
     /// The last timestamp is before the first.
     Timestamps,
-    /// No frame, or frames that do not fit the span, or a span beyond the end of all files.
+    /// The row has no frames, the frames exceed the span, or the end of the span overflows.
     Span,
 }
 
 impl Row {
-    /// Before the first row of a run there is this one, of which none is the successor.
+    /// The all-zero row that serves as the delta-encoding base at a restart point.
     pub(crate) const NONE: Self = Self {
         key: Key::MIN,
         end_seq_num: 0,
@@ -96,16 +97,17 @@ impl Row {
         arrived_s: 0,
     };
 
-    /// Whether a record with this number, if there is one, is among the row's.
+    /// Returns true if `seq_num` is within the row's range. The record itself may have been removed.
     #[must_use]
     pub const fn covers(&self, seq_num: u64) -> bool {
         self.key.first_seq_num <= seq_num && seq_num < self.end_seq_num
     }
 
-    /// Whether the row can be one.
+    /// Validates the row.
     ///
     /// # Errors
-    /// What is wrong with it.
+    ///
+    /// Returns the first violated constraint.
     pub fn check(&self) -> Result<(), BadRow> {
         let numbers = self.end_seq_num.checked_sub(self.key.first_seq_num).ok_or(BadRow::Numbers)?;
         if numbers == 0 || u64::from(self.records_count) > numbers {
@@ -125,9 +127,9 @@ impl Row {
 impl fmt::Display for BadRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Numbers => "a row's numbers do not hold its records",
-            Self::Timestamps => "a row's timestamps fall",
-            Self::Span => "a row's frames do not fit its span",
+            Self::Numbers => "index row has an empty sequence number range or more records than the range allows",
+            Self::Timestamps => "index row has a last timestamp before its first timestamp",
+            Self::Span => "index row has frames that do not fit its span",
         })
     }
 }

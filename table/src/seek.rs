@@ -1,31 +1,32 @@
-//! What is sought in tables: which row of a stream comes first.
+//! Seek targets: the conditions that select the first row of a lookup.
 
 use model::{GroupId, StreamId};
 
 use crate::layout::Fence;
 use crate::row::{Key, Row};
 
-/// What is sought: the first row of a stream that has something at or above a number, and that reaches a goal.
+/// Selects the first row of a stream that extends past `from_seq_num` and satisfies `goal`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seek {
     /// The stream's group.
     pub group: GroupId,
     /// The stream.
     pub stream: StreamId,
-    /// Rows that end at or below this number are not meant: what is below it was read, or trimmed.
+    /// Rows that end at or before this sequence number are skipped, because earlier records were already read or
+    /// trimmed.
     pub from_seq_num: u64,
-    /// What else the first row must have.
+    /// An additional condition on the first row.
     pub goal: Goal,
 }
 
-/// What the first row that is sought must have; those behind it need not.
+/// A condition on the first row of a lookup. It does not apply to later rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// Nothing more.
+    /// No condition.
     Any,
-    /// A record with this timestamp or a later one.
+    /// The row has a record with this timestamp or a later one.
     Timestamp(u64),
-    /// A frame that arrived later than this, in seconds since the Unix epoch.
+    /// The row has a frame that arrived after this time, in seconds since the Unix epoch.
     ArrivedAfter(u32),
 }
 
@@ -34,7 +35,7 @@ impl Seek {
         Key { group: self.group, stream: self.stream, first_seq_num: self.from_seq_num }
     }
 
-    /// Whether the row is one that is sought, if it is there at all.
+    /// Returns true if the row matches. The caller checks that the row's file still exists.
     pub(crate) fn wants(&self, row: &Row) -> bool {
         row.key.is_of(self.group, self.stream)
             && row.end_seq_num > self.from_seq_num

@@ -1,4 +1,4 @@
-//! All tables of a log that are in force, opened.
+//! The set of open tables of a log.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -15,9 +15,9 @@ use crate::row::FileId;
 use crate::seek::Seek;
 use crate::table::Table;
 
-/// The tables of a manifest, and those that went but are still being read.
+/// The tables of the active manifest, and removed tables that are still being read.
 ///
-/// Invariant: `open` has each table of the manifest, and no other.
+/// Invariant: `open` contains exactly the tables of the manifest.
 #[derive(Debug, Default)]
 pub struct Set {
     manifest: Manifest,
@@ -25,23 +25,24 @@ pub struct Set {
     retired: Vec<Arc<Table>>,
 }
 
-/// A table that the manifest names was not given, or another one under its name.
+/// A table in the manifest was not supplied, or the supplied table with that ID is a different one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotInstalled(pub TableId);
 
 impl fmt::Display for NotInstalled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "table {} is missing, or is not the one that was written", self.0.0)
+        write!(f, "table {} is missing or does not match the manifest", self.0.0)
     }
 }
 
 impl Error for NotInstalled {}
 
 impl Set {
-    /// Puts a manifest in force that is durable. `opened` has the tables that are new: at start, all of them.
+    /// Activates a durable manifest. `opened` contains the new tables, which at startup are all tables.
     ///
     /// # Errors
-    /// When one is missing; nothing is changed then.
+    ///
+    /// Fails without changing anything if a table is missing or does not match.
     pub fn install(&mut self, manifest: Manifest, opened: impl IntoIterator<Item = Table>) -> Result<(), NotInstalled> {
         let mut opened: BTreeMap<_, _> = opened.into_iter().map(|table| (table.info().id, Arc::new(table))).collect();
         let mut open = BTreeMap::new();
@@ -55,39 +56,39 @@ impl Set {
         Ok(())
     }
 
-    /// What is in force.
+    /// Returns the active manifest.
     #[must_use]
     pub const fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// A table that is in force, or went and is still being read.
+    /// Returns a table that is active, or removed but still being read.
     #[must_use]
     pub fn table(&self, id: TableId) -> Option<&Arc<Table>> {
         self.open.get(&id).or_else(|| self.retired.iter().find(|table| table.info().id == id))
     }
 
-    /// Begins a search. Rows of the stream point into these `files` only, as far as anybody remembers: the fewer they are, the
-    /// fewer tables are asked.
+    /// Starts a lookup. `files` bounds the files that may contain the stream's records; a narrower range searches fewer
+    /// tables.
     #[must_use]
     pub fn lookup(&self, seek: Seek, files: RangeInclusive<FileId>) -> Lookup {
         let newest_first = self.manifest.tables().iter().rev().filter(|table| table.shares_files(&files));
         Lookup::new(seek, newest_first.map(|table| self.open[&table.id].clone()))
     }
 
-    /// Begins a merge whose table gets the name `id`; `None` when a table of the plan is gone.
+    /// Starts a merge whose output has the ID `id`. Returns `None` if an input table has been removed.
     #[must_use]
     pub fn merge(&self, plan: &MergePlan, id: TableId) -> Option<Merge> {
         let tables: Option<Vec<_>> = plan.inputs.iter().map(|input| self.open.get(input).cloned()).collect();
         Some(Merge::new(tables?, Builder::new(id, plan.level)))
     }
 
-    /// Tables that went and that nobody reads any more: their files can go.
+    /// Drops the removed tables that have no readers left, and returns their IDs so that their files can be deleted.
     pub fn unused(&mut self) -> Vec<TableId> {
         self.retired.extract_if(.., |table| Arc::strong_count(table) == 1).map(|table| table.info().id).collect()
     }
 
-    /// Bytes of memory that all tables take.
+    /// Returns the memory used by all tables, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.open.values().chain(&self.retired).map(|table| table.memory_bytes()).sum()

@@ -1,4 +1,4 @@
-//! What memory keeps of a table: 32 bytes per block and per file. Enough to say which block has the answer.
+//! The in-memory part of a table: 32 bytes per block and per file, enough to find the block for any key.
 
 use crate::block::Block;
 use crate::layout::{
@@ -8,34 +8,35 @@ use crate::manifest::TableInfo;
 use crate::row::Key;
 use crate::seek::Seek;
 
-/// A table whose blocks are elsewhere.
+/// The metadata of a table. Its blocks are fetched separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     info: TableInfo,
     summary: Summary,
-    /// One per block, in order.
+    /// One fence per block, in key order.
     fences: Box<[Fence]>,
-    /// In order.
+    /// Statistics per file, in file order.
     files: Box<[FileTally]>,
 }
 
 impl Table {
-    /// Reads the end of a table: all bytes behind its blocks, and any that come before those
-    /// ([`TableInfo::tail_offset`], [`TableInfo::image_bytes`]).
+    /// Parses a suffix of a table that includes at least the tail, which is the range from [`TableInfo::tail_offset`]
+    /// to [`TableInfo::image_bytes`].
     ///
     /// # Errors
-    /// When they are damaged, or of another version.
+    ///
+    /// Fails if the tail is corrupt or has an unsupported version.
     pub fn open(tail: &[u8]) -> Result<Self, Unreadable> {
         let (footer, crc) = Footer::decode(tail)?;
         let tail_bytes = tail_bytes(footer.blocks_count, footer.files_count);
         let whole = u64::from(footer.blocks_count) * BLOCK_BYTES as u64 + tail_bytes;
         let start = usize::try_from(tail_bytes).ok().and_then(|bytes| tail.len().checked_sub(bytes));
         let Some(start) = start.filter(|_| footer.image_bytes == whole) else {
-            return Err(Unreadable::Damaged("a table is cut off"));
+            return Err(Unreadable::Damaged("table is truncated"));
         };
         let index = &tail[start..tail.len() - FOOTER_BYTES];
         if crc32c::crc32c(index) != footer.index_crc {
-            return Err(Unreadable::Damaged("a table's fences do not match their checksum"));
+            return Err(Unreadable::Damaged("table index checksum mismatch"));
         }
         let (fences, rest) = index.split_at(footer.blocks_count as usize * INDEX_ENTRY_BYTES);
         let files = &rest[..footer.files_count as usize * INDEX_ENTRY_BYTES];
@@ -53,59 +54,60 @@ impl Table {
                 let info = TableInfo::new(&footer, crc, first_file.file, last_file.file);
                 Ok(Self { info, summary: footer.summary, fences, files })
             }
-            _ => Err(Unreadable::Damaged("a table's fences contradict its footer")),
+            _ => Err(Unreadable::Damaged("table index is inconsistent with the footer")),
         }
     }
 
-    /// What a manifest says of it.
+    /// Returns the table's manifest entry.
     #[must_use]
     pub const fn info(&self) -> &TableInfo {
         &self.info
     }
 
-    /// What its rows have in common.
+    /// Returns statistics over all rows.
     #[must_use]
     pub const fn summary(&self) -> &Summary {
         &self.summary
     }
 
-    /// What its rows have in each file, in the order of files.
+    /// Returns the statistics for each referenced file, in file order.
     #[must_use]
     pub fn files(&self) -> &[FileTally] {
         &self.files
     }
 
-    /// Bytes of memory that it takes.
+    /// Returns the memory used by this value, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&*self.fences) + size_of_val(&*self.files)
     }
 
-    /// Where a block is, from the start of the table. It takes [`BLOCK_BYTES`].
+    /// Returns the byte offset of a block within the table. A block is [`BLOCK_BYTES`] long.
     #[must_use]
     pub fn offset(&self, block: u32) -> u64 {
-        assert!(block < self.info.blocks_count, "a table has the blocks that it asks for");
+        assert!(block < self.info.blocks_count, "block number is within the table");
         u64::from(block) * BLOCK_BYTES as u64
     }
 
-    /// Proves the bytes of a block.
+    /// Verifies and parses a block.
     ///
     /// # Errors
-    /// When they are damaged, or another block's.
+    ///
+    /// Fails if the bytes are corrupt or belong to another block.
     pub fn block(&self, number: u32, bytes: &[u8]) -> Result<Block, Unreadable> {
-        let fence = self.fences.get(number as usize).ok_or(Unreadable::Damaged("a table has no such block"))?;
+        let fence = self.fences.get(number as usize).ok_or(Unreadable::Damaged("table block number is out of range"))?;
         Block::parse(self.info.id, number, bytes, fence)
     }
 
-    /// The block that holds the last row that is not greater than `key`, or else the first row. That one may be of another
-    /// stream: then the table has none that is less.
+    /// Returns the block that contains the last row not greater than `key`, or the first block if there is no such row.
+    /// If that row belongs to another stream, the table has no earlier row of the key's stream.
     #[must_use]
     pub fn search(&self, key: &Key) -> u32 {
         let at = self.fences.partition_point(|fence| fence.first() <= *key).saturating_sub(1);
-        u32::try_from(at).expect("blocks are counted in 32 bits")
+        u32::try_from(at).expect("the block count fits in u32")
     }
 
-    /// The first block from `from` on that may hold what is sought.
+    /// Returns the first block, starting at `from`, that may contain a match for `seek`.
     pub(crate) fn block_with(&self, from: u32, seek: &Seek) -> Option<u32> {
         let behind = Key { first_seq_num: u64::MAX, ..seek.key() };
         let fences = self.fences.get(from as usize..)?.iter().take_while(|fence| fence.first() <= behind);

@@ -1,4 +1,4 @@
-//! Nothing that is not whole is taken for a table: each bit flipped, each length cut, blocks and tables mixed up.
+//! Corruption detection: every bit flip, every truncation and every misplaced block is rejected.
 
 mod common;
 
@@ -6,7 +6,7 @@ use common::{Disk, image, quiet, rows};
 use proptest::prelude::*;
 use table::{Block, Edit, Manifest, Row, Table, TableId, Unreadable};
 
-/// All that can be read of an image: each block by its number.
+/// Opens a table and verifies all of its blocks.
 fn read(image: &[u8], blocks_count: u32) -> Result<Vec<Block>, Unreadable> {
     let table = Table::open(image)?;
     let block = |number: u32| {
@@ -59,7 +59,7 @@ fn a_block_of_another_place_or_table_is_refused() {
     assert!(table.block(99, &block(&image_5, 0)).is_err());
 }
 
-/// A table in whose footer a byte is another, under a checksum that is right.
+/// Opens a table after changing one footer byte and recomputing the footer's checksum.
 fn open_with(at: usize, byte: u8) -> Result<Table, Unreadable> {
     let (_, mut image) = image(TableId(5), 0, &some_rows());
     let footer = image.len() - 128;
@@ -71,7 +71,7 @@ fn open_with(at: usize, byte: u8) -> Result<Table, Unreadable> {
 
 #[test]
 fn a_footer_that_contradicts_the_rest_is_refused() {
-    assert!(open_with(24, 0).is_ok(), "as it is");
+    assert!(open_with(24, 0).is_ok(), "unchanged");
     for (at, byte, what) in [
         (28, 77, "more blocks"),
         (28, 1, "fewer"),
@@ -89,7 +89,7 @@ fn a_footer_that_contradicts_the_rest_is_refused() {
 #[test]
 fn a_newer_version_says_so() {
     assert_eq!(open_with(12, 2), Err(Unreadable::Version(2)));
-    assert_eq!(Unreadable::Version(2).to_string(), "version 2 of the format is newer than this program, which reads 1");
+    assert_eq!(Unreadable::Version(2).to_string(), "table format version 2 is not supported: this build reads version 1; upgrade Millrace");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn each_flipped_bit_and_each_cut_of_a_manifest_is_found() {
 }
 
 proptest! {
-    /// With a checksum that is right, so that what is behind it is reached.
+    /// The checksum is recomputed so that the test reaches row validation.
     #[test]
     fn rows_that_nobody_wrote_are_refused_or_read_without_a_panic(
         rows in rows(100),

@@ -1,5 +1,4 @@
-//! The bytes of version 1, as they were first written: a program that cannot read them, or writes others, has changed the
-//! format (docs/format.md).
+//! Golden files of format version 1. A failure here means that the format has changed (docs/reference/formats.md).
 
 mod common;
 
@@ -10,7 +9,7 @@ use table::{Edit, FileId, Key, Manifest, Place, Row, TableId};
 const TABLE: &[u8] = include_bytes!("fixtures/table-1.bin");
 const MANIFEST: &[u8] = include_bytes!("fixtures/tables-1.bin");
 
-/// A busy stream with numbers missing, and quiet ones enough for a second row that is written whole.
+/// Returns the rows of a busy stream with gaps, and enough quiet streams to reach a second restart point.
 fn rows() -> Vec<Row> {
     let busy = |window: u64| Row {
         key: Key { group: GroupId(1), stream: StreamId(7 << 32 | 2), first_seq_num: 500 * window },
@@ -32,7 +31,7 @@ fn rows() -> Vec<Row> {
 fn manifest() -> Manifest {
     let table = |id, level, file| image(TableId(id), level, &[quiet(id, 3, file), quiet(id + 1, 4, file + 1)]).0;
     let add = vec![table(12, 2, 100), table(13, 0, 104)];
-    Manifest::default().with(&Edit { add, remove: vec![] }).expect("tables of their own files")
+    Manifest::default().with(&Edit { add, remove: vec![] }).expect("the tables share no files")
 }
 
 #[test]
@@ -46,6 +45,6 @@ fn a_table_of_version_1_reads_back_and_is_written_so() {
 
 #[test]
 fn a_manifest_of_version_1_reads_back_and_is_written_so() {
-    assert!(manifest().encode() == MANIFEST, "the bytes of a list of tables have changed");
+    assert!(manifest().encode() == MANIFEST, "the bytes of a manifest have changed");
     assert_eq!(Manifest::decode(MANIFEST), Ok(manifest()));
 }

@@ -1,4 +1,5 @@
-//! A log that writes, seals, trims, moves and merges against the list of all rows that ever were: a lookup finds what is there.
+//! Model-based test of lookups. A simulated log appends, seals, trims, relocates and merges, and each lookup is
+//! compared with the list of all rows.
 
 mod common;
 
@@ -17,16 +18,17 @@ const STREAMS: u64 = 3;
 
 #[derive(Debug, Clone)]
 enum Op {
-    /// Rows of a stream: how many, how many numbers each takes and how many are skipped before it, time that passes with each,
-    /// when they arrived.
+    /// Appends `rows` rows to a stream. Each row skips `skipped` sequence numbers, covers `numbers` more, advances the
+    /// timestamp by `later`, and arrives at `arrived_s`.
     Append { stream: u64, rows: u32, numbers: u32, skipped: u64, later: u64, arrived_s: u32 },
-    /// The current segment is full.
+    /// Seals the current segment.
     Seal,
-    /// Everything below a part of what a stream has.
+    /// Trims the first `percent` percent of a stream.
     Trim { stream: u64, percent: u64 },
-    /// What lives in a sealed segment is written again, each row in so many parts; then the segment goes, or not yet.
+    /// Relocates the live rows of a sealed segment, splitting each into `parts` rows, and optionally deletes the
+    /// segment.
     Move { which: usize, parts: u64, goes: bool },
-    /// So many neighbours become one table.
+    /// Merges `count` adjacent tables.
     Merge { which: usize, count: usize },
 }
 
@@ -58,7 +60,7 @@ struct Log {
     files: BTreeMap<FileId, Vec<Row>>,
     current: u64,
     offset: u64,
-    /// Next number and timestamp.
+    /// The next sequence number and timestamp of each stream.
     tails: BTreeMap<u64, (u64, u64)>,
     trims: BTreeMap<u64, u64>,
 }
@@ -97,7 +99,7 @@ impl Log {
                 for row in self.files[&file].clone() {
                     self.move_row(&row, parts);
                 }
-                // Only what is in tables is asked for here, so copies count from here on.
+                // Lookups see only tables, so seal the segment to make the copies visible.
                 self.seal();
                 if goes {
                     self.files.remove(&file);
@@ -150,14 +152,14 @@ impl Log {
     }
 
     fn install(&mut self, edit: &Edit, opened: impl IntoIterator<Item = Table>) {
-        let manifest = self.set.manifest().with(edit).expect("an edit of what is there");
-        self.set.install(manifest, opened).expect("all tables are there");
+        let manifest = self.set.manifest().with(edit).expect("the edit is valid");
+        self.set.install(manifest, opened).expect("all tables are supplied");
         self.set.unused();
     }
 
     fn merge(&mut self, plan: &MergePlan) {
         let id = self.set.manifest().next_id();
-        let mut merge = self.set.merge(plan, id).expect("the inputs are there");
+        let mut merge = self.set.merge(plan, id).expect("the inputs exist");
         let (files, trims) = (&self.files, &self.trims);
         let keep = |row: &Row| {
             let trim = trims.get(&row.key.stream.0).copied().unwrap_or(0);
@@ -177,13 +179,13 @@ impl Log {
         self.install(&edit, opened);
     }
 
-    /// The rows of a stream that tables may point to.
+    /// Returns the rows of a stream in sealed segments.
     fn rows(&self, stream: u64) -> Vec<Row> {
         let sealed = self.files.iter().filter(|(file, _)| file.0 <= self.current);
         sealed.flat_map(|(_, rows)| rows).filter(|row| row.key.stream.0 == stream).copied().collect()
     }
 
-    /// Asks for all rows from there on, with as little in hand as can be, and compares.
+    /// Runs a lookup, supplying only the block it requested last, and compares the rows with the model.
     fn check(&self, seek: Seek, looks: u32) {
         let rows = self.rows(seek.stream.0);
         let files: BTreeSet<_> = rows.iter().map(|row| row.place.file).collect();
@@ -206,7 +208,7 @@ impl Log {
             let candidates = || rows.iter().filter(|row| row.end_seq_num > seek.from_seq_num).filter(reaches);
             match step {
                 Step::Need(at) => {
-                    assert_ne!(fetched, Some(at), "what was fetched is taken");
+                    assert_ne!(fetched, Some(at), "a fetched block is not requested again");
                     fetched = Some(at);
                     continue;
                 }
@@ -214,9 +216,9 @@ impl Log {
                 Step::Nothing => return assert_eq!(candidates().next(), None, "{seek:?}"),
                 Step::Found(row) => {
                     assert!(candidates().any(|candidate| *candidate == row), "{seek:?}: {row:?}");
-                    // Which of several copies it is does not matter, as long as none begins before it.
+                    // Any copy is acceptable, as long as no other row starts earlier.
                     let begin = |row: &Row| row.key.first_seq_num.max(seek.from_seq_num);
-                    let first = candidates().min_by_key(|row| begin(row)).expect("the row that was found is one");
+                    let first = candidates().min_by_key(|row| begin(row)).expect("the found row is a candidate");
                     let is_copy = first.covers(begin(&row)) && row.place > first.place;
                     assert!(begin(&row) == begin(first) || is_copy, "{seek:?}: {first:?} comes before {row:?}");
                     seek = Seek { from_seq_num: row.end_seq_num, goal: Goal::Any, ..seek };
@@ -254,7 +256,7 @@ proptest! {
         for (stream, part, part_of_time, arrived_s) in asks {
             let tail = log.tails.get(&stream).copied().unwrap_or_default();
             let (seq_num, timestamp) = (tail.0 * part / 1000, tail.1 * part_of_time / 1000);
-            // Nobody asks for what was trimmed: of that, copies may be missing.
+            // Reads never start below the trim point, where relocated rows may be missing.
             let from_seq_num = seq_num.max(log.trims.get(&stream).copied().unwrap_or(0));
             for goal in [Goal::Any, Goal::Timestamp(timestamp), Goal::ArrivedAfter(arrived_s)] {
                 log.check(Seek { group: GROUP, stream: StreamId(stream), from_seq_num, goal }, looks);
@@ -276,14 +278,14 @@ fn eight_neighbours_become_one_and_a_place_is_found_in_few_tables() {
         let mut octal: Vec<_> =
             (0..4).rev().flat_map(|level| vec![level; ((segment + 1) >> (3 * level) & 7) as usize]).collect();
         octal.truncate(levels.len());
-        assert_eq!(levels, octal, "the tables are the digits of the number of segments, to the base of eight");
+        assert_eq!(levels, octal, "the tables per level equal the octal digits of the segment count");
     }
     let seek = Seek { group: GROUP, stream: StreamId(1), from_seq_num: 3, goal: Goal::Any };
-    assert_eq!(log.set.lookup(seek, FileId(4)..=FileId(4)).wants().count(), 1, "who knows the file asks one table");
+    assert_eq!(log.set.lookup(seek, FileId(4)..=FileId(4)).wants().count(), 1, "a single file needs one table");
     assert_eq!(
         log.set.lookup(seek, FileId(1)..=FileId(600)).wants().count(),
         1 + 1 + 3,
-        "600 is 1130 to the base of eight"
+        "600 is 1130 in octal"
     );
 }
 
@@ -314,7 +316,7 @@ fn a_set_takes_the_tables_of_its_manifest_and_no_others() {
     let manifest = Set::default().manifest().with(&Edit { add: vec![info], remove: vec![] }).unwrap();
     let mut set = Set::default();
     assert_eq!(set.install(manifest.clone(), []), Err(NotInstalled(TableId(1))));
-    assert_eq!(set.install(manifest.clone(), [open(&table(2).1)]), Err(NotInstalled(TableId(1))), "another's name");
+    assert_eq!(set.install(manifest.clone(), [open(&table(2).1)]), Err(NotInstalled(TableId(1))), "a different table with the same ID");
     assert!(set.manifest().tables().is_empty(), "nothing has changed");
     assert_eq!(set.install(manifest, [open(&right)]), Ok(()));
 }

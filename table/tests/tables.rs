@@ -1,4 +1,5 @@
-//! Tables against sorted maps: what was built is found, what is merged is the union, and nothing depends on how it was cut.
+//! Property tests that compare building, searching and merging tables with a sorted map. Results must not depend on
+//! step boundaries.
 
 mod common;
 
@@ -71,14 +72,14 @@ proptest! {
             let mut looks_left = budget;
             match merge.step(|at| fetched.filter(|fetched| *fetched == at).map(|at| disk.block(at)), keep, &mut looks_left) {
                 Progress::Need(at) => {
-                    prop_assert_ne!(fetched, Some(at), "what was fetched is taken");
+                    prop_assert_ne!(fetched, Some(at), "a fetched block is not requested again");
                     fetched = Some(at);
                 }
                 Progress::Paused => prop_assert_eq!(looks_left, 0),
                 Progress::Done => break,
             }
             let out = merge.take();
-            prop_assert!(out.len() <= table::BLOCK_BYTES * budget as usize, "a step gives out what it looked at");
+            prop_assert!(out.len() <= table::BLOCK_BYTES * budget as usize, "the output of a step is bounded by its budget");
             image.extend(out);
         }
         match merge.finish() {
@@ -112,7 +113,7 @@ fn what_is_out_of_order_or_impossible_is_refused() {
     ] {
         assert_eq!(builder.push(&row), Err(why), "{row:?}");
     }
-    assert_eq!(builder.push(&quiet(5, 11, 1)), Ok(()), "what was refused left no trace");
+    assert_eq!(builder.push(&quiet(5, 11, 1)), Ok(()), "rejected rows leave the builder unchanged");
     assert_eq!(builder.finish().map(|built| built.info.rows_count), Some(2));
 }
 

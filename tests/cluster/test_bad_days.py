@@ -1,4 +1,7 @@
-"""One node has a bad day: an old copy of its directory, a wrong clock, a full log, no link to the others. It says so, and clients lose nothing."""
+"""Single-node faults: a stale data directory, clock skew, a full log and a network partition.
+
+The node must report the fault, and clients must not lose data.
+"""
 
 import os
 import shutil
@@ -11,12 +14,12 @@ from millrace_cluster import Cluster
 from test_cluster import ARGUMENTS, LEAD_SECONDS, Writer, all_is_well, leads, wait_until
 
 DAY_SECONDS = 86_400
-makes_faults = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
+makes_faults = pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    """One that is not started yet."""
+    """Three nodes that are not started yet."""
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
     yield cluster
     cluster.__exit__()
@@ -31,7 +34,7 @@ def said(cluster, node):
 
 
 def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, tmp_path):
-    """With its vote a node would lead that lacks what was acknowledged."""
+    """If the stale node voted, it could elect a leader that lacks acknowledged records."""
     first, restored, behind = cluster.start().nodes
     writer = Writer(new_basin(first))
     assert restored.terminate() == 0
@@ -48,7 +51,7 @@ def test_an_old_copy_of_a_directory_has_no_say_until_it_has_all_again(cluster, t
     for node in (restored, behind):
         node.spawn()
     time.sleep(4)
-    assert not cluster.ready(behind), "two that lack it serve without the one that has it"
+    assert not cluster.ready(behind), "two stale nodes serve without the up-to-date node"
     wait_until(lambda: "is an old copy" in restored.log_end(20_000))
     first.spawn()
     all_is_well(cluster)

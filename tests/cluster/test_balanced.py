@@ -1,4 +1,4 @@
-"""Clients that know one endpoint, a TCP balancer on /readyz, while the node behind it goes: S2's own SDKs, and the checker of histories."""
+"""Failover behind a TCP load balancer that checks /readyz, tested with S2's SDKs and the linearizability checker."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ def bodies(stream):
 
 
 def prove(stream, acked):
-    """Each is where it was told to be. What was under way when the node died is sent again, and may be there once more."""
+    """Checks that each record is at its acknowledged position. Appends in flight at the crash may be duplicated."""
     stored = bodies(stream)
     assert [stored[seq_num] for seq_num in acked] == [str(number) for number in range(RECORDS_COUNT)]
     assert acked == sorted(acked) and len(stored) <= RECORDS_COUNT + 2
@@ -73,7 +73,7 @@ def serving(cluster):
 
 
 @pytest.mark.full
-@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="takes a program that makes faults")
+@pytest.mark.skipif("MILLRACE_FAULTS_BIN" not in os.environ, reason="needs a build with fault injection")
 def test_what_clients_see_is_linearizable_whatever_becomes_of_their_node(tmp_path):
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS)
     first, second, _ = cluster.nodes

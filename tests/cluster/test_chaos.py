@@ -1,11 +1,11 @@
-"""Kills, pauses, restarts and cuts off the nodes of a cluster while clients append through the others, and checks what must hold.
+"""Chaos test: kills, pauses, restarts and partitions nodes while clients append.
 
-Round after round on the same three directories: clients write through all nodes; one node is killed with `kill -9`, stopped for some
-seconds, or asked to stop; those who write through the others go on. Then, through every node, for every stream, what
-`tests/crash/crash.py` checks after a restart: nothing that was acknowledged is lost, doubled, reordered or renumbered, and nothing that
-was refused is there. The longest time for which one client at a node that was left alone had to wait is printed.
+All rounds use the same three data directories. In each round, clients write through all nodes while one node is
+disrupted. Then the invariants of the crash test are checked for every stream through every node: no acknowledged record
+is lost, duplicated, reordered or renumbered, and no rejected record is stored. The test prints the longest time that a
+client of a healthy node had to wait.
 
-The seed fixes what is done and when; the interleaving of processes stays the machine's own.
+The seed determines the actions and their timing, but not the interleaving of processes.
 """
 
 import random
@@ -22,7 +22,7 @@ from millrace_cluster import Cluster
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB", "--log-bytes-max", "1GiB"]
 DISRUPTIONS = ["kill", "cut", "slow", "stall", "pause", "kill", "stop"]
-# What they are to a program that makes faults, as long as a file exists.
+# The MILLRACE_FAULTS specification for each disruption that needs fault injection.
 FAULTS = {"cut": "peers:cut", "slow": "sync:slow=8", "stall": "sync:slow=3000"}
 
 
@@ -60,13 +60,13 @@ class Run(crash.Run):
         super().create(raw_http.Basin(self.server.target, self.basin_name))
 
     def round(self, number, deed):
-        """One deed to one node. Returns a line about it."""
+        """Applies one disruption to a random node and verifies the streams. Returns a summary line."""
         rng, nodes = self.rng, self.cluster.nodes
         victim = rng.choice(nodes)
         stop, crews = threading.Event(), []
         for at, node in enumerate(nodes):
-            # Whoever counts numbers, and whoever trims, must be alone with that.
-            crew = self.crew(raw_http.Basin(node.target, self.basin_name), f"{number}.{at}", stop)
+            # Clients that track sequence numbers or trim must be unique, so they run on only one node.
+            crew = self.make_clients(raw_http.Basin(node.target, self.basin_name), f"{number}.{at}", stop)
             crews.append([worker for worker in crew if at == number % len(nodes) or isinstance(worker, (writers.Unary, writers.Session))])
         untouched = [crew for node, crew in zip(nodes, crews) if node is not victim]
         clock = Clock([worker for worker in sum(untouched, []) if isinstance(worker, writers.Unary)])
@@ -86,7 +86,7 @@ class Run(crash.Run):
                 raise worker.problem
         ended = [node.data.name for node in nodes if not node.alive() and (node is not victim or deed not in ("kill", "stop"))]
         if ended:
-            raise ledger.Violation(f"{ended} ended by themselves after {deed} of {victim.data.name}")
+            raise ledger.Violation(f"{ended} exited unexpectedly after {deed} of {victim.data.name}")
         if not victim.alive():
             victim.spawn()
         self.cluster.wait()
@@ -108,14 +108,14 @@ class Run(crash.Run):
             time.sleep(2 + 2 * self.rng.random())
             fault.unlink()
         elif victim.terminate() != 0:
-            raise ledger.Violation(f"{victim.data.name} ends badly after SIGTERM")
+            raise ledger.Violation(f"{victim.data.name} exited with an error after SIGTERM")
 
     def read_everything(self, stream, tail):
         return patiently(lambda: super(Run, self).read_everything(stream, tail), crash.Unreadable)
 
 
 class Patient(raw_http.Basin):
-    """Asks again while nobody leads, as clients do: three nodes on one disk may take a stall of it for the end of another at any time."""
+    """Retries while there is no leader. The nodes share a disk, so a stall can cause an election at any time."""
 
     def send(self, *arguments, **options):
         def ask():
@@ -139,7 +139,7 @@ def patiently(what, problem, seconds=10):
 
 
 class Clock(threading.Thread):
-    """Sees the longest time in which one client gets nothing acknowledged, though it tries."""
+    """Measures the longest interval in which an active client receives no acknowledgement."""
 
     def __init__(self, workers):
         super().__init__(daemon=True)

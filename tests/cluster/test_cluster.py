@@ -1,5 +1,7 @@
-"""What clients of a cluster may rely on, whichever node they ask and whatever becomes of the others. Its links are encrypted here, and in
-clear text in `test_chaos.py`."""
+"""Client-visible guarantees of a cluster, through any node and under node failures and membership changes.
+
+Peer connections are encrypted here. The chaos test covers plaintext connections.
+"""
 
 import collections
 import json
@@ -20,9 +22,9 @@ import raw_http
 from millrace_cluster import Cluster
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
-# So many that each node leads some of them.
+# Enough streams that each node leads some.
 STREAMS = [f"s{number}" for number in range(24)]
-# A node whose disk has stood still twice, as on a busy machine, is given nothing to lead for a minute.
+# A node whose disk stalls twice, as on a busy machine, receives no groups for a minute.
 LEAD_SECONDS = 90
 
 
@@ -33,14 +35,14 @@ def cluster(tmp_path):
 
 
 def basins(cluster, name="some-basin"):
-    """The same basin, through each node."""
+    """Returns a client of the same basin for each node."""
     return [raw_http.Basin(node.target, name) for node in cluster.nodes]
 
 
 def wait_until(is_so, seconds=20):
     deadline = time.monotonic() + seconds
     while not is_so():
-        assert time.monotonic() < deadline, "it does not come to that"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.05)
 
 
@@ -53,7 +55,7 @@ def all_is_well(cluster):
 
 
 class Pipeline(threading.Thread):
-    """One append session that goes on until it is told to stop, and never pauses for long. Its load is moderate: others can outdo it."""
+    """An append session that runs until it is stopped. Its load is moderate, so other clients can outweigh it."""
 
     def __init__(self, stream):
         super().__init__(daemon=True)
@@ -63,7 +65,7 @@ class Pipeline(threading.Thread):
     def run(self):
         try:
             self.go_on()
-        except Exception as problem:  # looked at by whoever started it
+        except Exception as problem:  # The test checks `end`.
             self.end = repr(problem)
 
     def go_on(self):
@@ -76,7 +78,7 @@ class Pipeline(threading.Thread):
                     open_acks.append(None)
                 got = session.read_frame()
                 if got is None or got[0] & raw_http.TERMINAL:
-                    self.end = raw_http.terminal(got[1]) if got else "it ends without a word"
+                    self.end = raw_http.terminal(got[1]) if got else "the session ended without a terminal frame"
                     return
                 open_acks.popleft()
                 self.acks.append(raw_http.append_ack(got[1])["start"]["seq_num"])
@@ -91,7 +93,7 @@ class Pipeline(threading.Thread):
 
 
 class Crowd:
-    """So many requests for one stream through a node that this comes to lead it."""
+    """Sends enough requests for one stream through a node that leadership moves to that node."""
 
     def __init__(self, stream):
         self.stream, self.over = stream, threading.Event()
@@ -105,7 +107,7 @@ class Crowd:
             try:
                 self.stream.send("GET", "/records/tail")
             except OSError:
-                time.sleep(0.05)  # The node is away.
+                time.sleep(0.05)  # The node is down.
 
     def __exit__(self, *_):
         self.over.set()
@@ -164,8 +166,11 @@ def test_a_changed_basin_is_so_at_every_node_once_the_change_is_answered(cluster
 
 
 def test_sessions_and_readers_go_on_when_a_node_is_asked_to_stop(cluster):
-    """Also when streams go to the node that their clients talk to. On a machine that is so busy that nodes do not hear of each other for a
-    third of a second others come to lead without being asked, and that may end sessions: then it is tried again."""
+    """Sessions also survive leadership moving to the clients' node.
+
+    On a busy machine, a third of a second without heartbeats causes an election that may end sessions. The test then
+    retries.
+    """
     through = basins(cluster)[0]
     through.create_basin(name=through.name)
     for attempt in range(4):
@@ -173,11 +178,11 @@ def test_sessions_and_readers_go_on_when_a_node_is_asked_to_stop(cluster):
         if not ends:
             return
         assert {end and end[0] for end in ends} == {503}, ends
-    raise AssertionError(f"each time sessions have ended: {ends}")
+    raise AssertionError(f"sessions ended in every attempt: {ends}")
 
 
 def stop_each_under_load(cluster, through, names):
-    """Returns how sessions have ended that should not have."""
+    """Restarts the other nodes under load, and returns the errors of sessions that ended unexpectedly."""
     for name in names:
         through.create_stream(name=name)
     pipelines = [Pipeline(through.stream(name)) for name in names]
@@ -211,7 +216,7 @@ def stop_each_under_load(cluster, through, names):
 
 
 def test_who_talks_to_another_node_does_not_notice_that_a_leader_is_killed(cluster):
-    """Appends that were on their way to it are answered by the node that sent them, from its own log, or sent to the next leader."""
+    """The forwarding node resolves in-flight appends from its own log, or resends them to the next leader."""
     first, *others = cluster.nodes
     through = basins(cluster)[0]
     through.create_basin(name=through.name)
@@ -277,7 +282,7 @@ def test_a_revoked_token_is_refused_by_every_node_at_once(tmp_path):
             assert [send(node, token, "GET", "/basins").status for node in cluster.nodes] == [200] * 3
             assert send(revoker, "a-root-token-for-tests", "DELETE", f"/access-tokens/t{number}").status == 204
             assert [send(node, token, "GET", "/basins").status for node in cluster.nodes] == [401] * 3
-        # A node that cannot hear of it takes no token any more.
+        # A node that cannot learn of revocations stops accepting tokens.
         scope = {"basins": {"prefix": ""}, "streams": {"prefix": ""}, "op_groups": {"stream": {"write": True}}}
         issued = send(cluster.nodes[0], "a-root-token-for-tests", "POST", "/access-tokens", {"id": "last", "scope": scope})
         basin = {"basin": "some-basin", "config": {"create_stream_on_append": True}}
@@ -289,14 +294,14 @@ def test_a_revoked_token_is_refused_by_every_node_at_once(tmp_path):
         asleep.process.send_signal(signal.SIGSTOP)
         begun = time.monotonic()
         assert send(cluster.nodes[0], "a-root-token-for-tests", "DELETE", "/access-tokens/last").status == 204
-        assert time.monotonic() - begun < 8, "it waits three seconds for the one that sleeps"
+        assert time.monotonic() - begun < 8, "revocation should wait only three seconds for the paused node"
         asleep.process.send_signal(signal.SIGCONT)
         assert {append().status for _ in range(20)} <= {401, 502}
         wait_until(lambda: append().status == 401)
 
 
 def metric_sets(basin):
-    """What one node says of the last hour, without questions like this one."""
+    """Returns one node's metric sets for the last hour, excluding the metrics queries themselves."""
     end = int(time.time()) + 30
     sets = [("/" + basin.name, name) for name in ("append-throughput", "append-ops", "basin-ops", "storage")]
     said = {}
@@ -314,7 +319,7 @@ def metric_sets(basin):
 
 
 def test_metric_sets_are_those_of_all_nodes(cluster):
-    """Whichever is asked. One that is away is left out, and holds up nobody for long."""
+    """Every node returns the same totals. An unreachable node is omitted and delays the response only briefly."""
     nodes = basins(cluster)
     nodes[0].create_basin(name="some-basin")
     nodes[0].create_stream(name="s")
@@ -325,14 +330,14 @@ def test_metric_sets_are_those_of_all_nodes(cluster):
             assert through.stream("s").append("twelve bytes").status == 200
 
     def counted(first, second):
-        """What comes of so many appends through the first two nodes, and of a basin and a stream through each."""
+        """Returns the expected metrics for these append counts on the first two nodes, and a basin created on each."""
         appends = first + second
         return {
             "active-basins": ["other-basin"] * (second > 0) + ["some-basin"],
             ("account-ops", "create-basin"): (first > 0) + (second > 0),
             ("append-throughput", "native"): 20 * appends, ("append-ops", "native"): appends,
             ("basin-ops", "create-stream"): 1, ("basin-ops", "append"): appends,
-            # Each node has all of it, and it counts once.
+            # Every node stores all records, but they count once.
             "storage": 20 * 8,
         }
 
@@ -353,15 +358,15 @@ def test_metric_sets_are_those_of_all_nodes(cluster):
     third.process.send_signal(signal.SIGSTOP)
     begun = time.monotonic()
     assert metric_sets(nodes[0]) == counted(3, 5)
-    print("with a node that stands still", time.monotonic() - begun)
-    assert time.monotonic() - begun < 5, "it is waited for once"
+    print("seconds with a paused node", time.monotonic() - begun)
+    assert time.monotonic() - begun < 5, "the paused node should delay only one query"
     third.kill()
     all_say(counted(3, 5), nodes[:2])
     assert first.log_end().count("metric sets are without") <= 2
 
 
 class Writer:
-    """Appends to many streams as clients do, again until it is taken, and knows what surely was."""
+    """Appends to many streams with retries, and records every acknowledgement."""
 
     def __init__(self, basin, prefix=""):
         self.name, self.streams = basin.name, [basin.create_stream(name=prefix + name) for name in STREAMS]
@@ -384,10 +389,10 @@ class Writer:
             assert answer.status in (500, 502, 503), answer
             self.refused.append(answer)
             time.sleep(0.02)
-        raise AssertionError("nobody takes it")
+        raise AssertionError("no node accepted the append")
 
     def __enter__(self):
-        """Goes on while others have their way with the cluster."""
+        """Appends in the background until the block exits."""
         self.thread = threading.Thread(target=self.go_on, daemon=True)
         self.thread.start()
         return self
@@ -403,7 +408,7 @@ class Writer:
         print("longest wait", self.longest)
 
     def prove(self, node):
-        """All that was acknowledged by now is there, where it was told to be."""
+        """Checks through `node` that every record acknowledged so far is at its acknowledged position."""
         through = raw_http.Basin(node.target, self.name)
         for name, written in [(name, list(written)) for name, written in self.acked.items()]:
             found, at = {}, 0
@@ -415,15 +420,17 @@ class Writer:
 
 
 def moves(cluster, data, node):
-    """Whether group 3 is led by the third node, whose id this is, for longer than it takes to follow clients."""
+    """Moves group 3 to the third node, with ID `node`. Returns whether it stays despite client locality."""
     assert cluster.command("move-leader", *data, "3", node).returncode == 0
     time.sleep(3)
     return 3 in cluster.status()["nodes"][2]["leads"]
 
 
 def test_the_operator_says_who_leads(cluster):
-    """A drained node leads nothing, its clients do not notice, and then nobody misses it. Nodes that do not hear of each other for a third of a second, on
-    a busy machine, elect whom they can: then it takes another moment, or is said again."""
+    """A drained node leads nothing and can be stopped without affecting clients.
+
+    On a busy machine, a third of a second without heartbeats causes an election, so the test waits and retries.
+    """
     first, second, third = cluster.nodes
     through = raw_http.Basin(first.target, "some-basin")
     through.create_basin(name=through.name)
@@ -444,7 +451,7 @@ def test_the_operator_says_who_leads(cluster):
         all_is_well(cluster)
         wait_until(lambda: leads(cluster)[0] > 0, LEAD_SECONDS)
         assert not cluster.status()["nodes"][0]["is_drained"]
-        # A single group, against the will of its clients.
+        # Move a single group away from its clients.
         wait_until(lambda: moves(cluster, data, ids[2]), 40)
         assert "there is no group" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
     writer.prove(third)
@@ -478,7 +485,7 @@ def test_nodes_with_the_same_secret_find_together_by_themselves(tmp_path):
         third.data.with_suffix(".secret").write_text("a" * 32)
         third.spawn()
         all_is_well(cluster)
-        # With the same settings and an empty disk it founds nothing, and is let in by the operator alone.
+        # With the same settings and an empty disk, the node must not bootstrap. Only the operator can admit it.
         first.kill()
         shutil.rmtree(first.data)
         first.spawn()
@@ -509,7 +516,7 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
         cluster.nodes = [first, second, successor]
         all_is_well(cluster)
     assert not (successor.data / "newcomer").exists()
-    # Again does no harm, and the lost one is not listened to.
+    # The command is idempotent, and the replaced node is fenced.
     assert cluster.command("replace", "--data", first.data, lost.peer, successor.peer).returncode == 0
     lost.spawn()
     all_is_well(cluster)
@@ -523,7 +530,7 @@ def test_a_lost_node_is_replaced_while_the_others_serve(cluster):
 def test_a_node_that_was_alone_gets_others_while_it_serves(tmp_path):
     cluster = Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS, encrypt=True)
     first, second, third = cluster.nodes
-    # For a long time it did not think of others.
+    # The node first runs standalone, without a peer address.
     alone, first.arguments = first.arguments, ARGUMENTS
     first.spawn()
     try:
@@ -542,7 +549,7 @@ def test_a_node_that_was_alone_gets_others_while_it_serves(tmp_path):
         with writer:
             founded = cluster.command("init", "--encrypt", *(node.peer for node in cluster.nodes))
             assert founded.returncode == 0 and "The others get what node" in founded.stdout, founded
-            # One of the new ones is lost before it has anything, or a vote.
+            # One learner is lost before it has any data or a vote.
             third.kill()
             successor = cluster.node(4)
             cluster.spawn_new(successor)
@@ -550,7 +557,7 @@ def test_a_node_that_was_alone_gets_others_while_it_serves(tmp_path):
             wait_until(lambda: cluster.command(*replace).returncode == 0, 60)
             third, cluster.nodes[2] = successor, successor
             all_is_well(cluster)
-        # It is missed no more than any other.
+        # The cluster now tolerates the loss of the original node.
         first.kill()
         cluster.wait([second, third])
         writer.prove(third)
@@ -569,7 +576,7 @@ def test_a_node_with_data_may_become_one_of_three_before_its_start_is_over(tmp_p
         first.spawn()
         cluster.wait([first])
         stream = raw_http.Account(first.target).create_basin().create_stream()
-        # It takes a while to read this again.
+        # Write enough data that recovery takes a while.
         for _ in range(200):
             assert stream.append("x" * 900_000).status == 200
         first.kill()
@@ -601,7 +608,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
         all_is_well(cluster)
         again = cluster.command("add", "--data", data, new[0].peer)
         assert again.returncode == 0, again
-        # Two of the first three: nobody but the new ones can make up for them.
+        # Kill two of the original three nodes, so that every quorum needs the new nodes.
         lost = cluster.nodes[1:3]
         for node in lost:
             node.kill()
@@ -614,7 +621,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
         assert unknown.returncode == 2 and "the cluster has no node" in unknown.stderr, unknown
         cluster.nodes.remove(lost[0])
         all_is_well(cluster)
-        # One that is up hands over what it leads, and ends.
+        # A running node transfers its leadership and exits.
         removed = cluster.command("remove", "--data", data, new[0].peer)
         assert removed.returncode == 0 and "with 3 it bears the loss of 1" in removed.stdout, removed
         cluster.nodes.remove(new[0])
@@ -623,7 +630,7 @@ def test_three_nodes_become_five_and_four_while_they_serve(cluster):
     all_is_well(cluster)
     last = cluster.command("remove", "--data", data, new[1].peer)
     assert last.returncode == 2 and "bears the loss of none" in last.stderr, last
-    # Now the new one has to make up for the one that led.
+    # The quorum now needs the new node in place of the former leader.
     cluster.nodes[0].kill()
     cluster.wait(cluster.nodes[1:])
     writer.prove(new[1])
@@ -661,7 +668,7 @@ def test_a_new_node_that_is_lost_while_it_is_added_is_in_nobodys_way(cluster, co
     data, lost = cluster.nodes[0].data, cluster.node(4)
     cluster.spawn_new(lost)
     with subprocess.Popen([millrace_process.binary(), "cluster", "add", "--data", data, lost.peer], stderr=subprocess.DEVNULL) as adding:
-        # It is recorded, and in force nowhere.
+        # The change is recorded on every node, but not yet active on any.
         wait_until(lambda: all("changes = 1" in (node.data / "cluster.toml").read_text() for node in cluster.nodes))
         adding.kill()
     lost.kill()
@@ -722,7 +729,7 @@ def test_a_copy_of_a_directory_is_refused_while_its_node_runs(cluster):
 
 
 def test_strangers_at_the_port_for_nodes_are_turned_away(cluster):
-    """They learn no more than `cluster status` does, and nobody waits because of them."""
+    """Unauthenticated clients learn no more than `cluster status` shows, and do not delay other requests."""
     ours = basins(cluster)[0]
     ours.create_basin(name=ours.name)
     stream = ours.create_stream(name="s")
@@ -734,15 +741,15 @@ def test_strangers_at_the_port_for_nodes_are_turned_away(cluster):
         try:
             stranger.sendall(said)
         except ConnectionError:
-            pass  # It was turned away in the middle of it.
+            pass  # The server closed the connection during the send.
     anyone = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anyone.check_hostname, anyone.verify_mode = False, ssl.CERT_NONE
     with socket.create_connection((host, int(port)), timeout=10) as plain, anyone.wrap_socket(plain) as stranger:
-        # A length that nobody means, and nothing behind it.
+        # An absurd length prefix without a body.
         stranger.sendall(b"\xff\xff\xff\x7f")
         assert stranger.recv(1) == b""
     with socket.create_connection((host, int(port)), timeout=10) as plain, anyone.wrap_socket(plain) as stranger:
-        # What clients have asked for is for nodes only. Before the text are its length and its CRC-32C.
+        # Only members may query usage counts. The payload is preceded by its length and CRC-32C.
         stranger.sendall(struct.pack("<II", 17, 0xF081F5FD) + b'{"hello":"count"}')
         assert b"only a node of the cluster" in stranger.makefile("rb").read()
     for number in range(50):

@@ -1,4 +1,4 @@
-"""What a node's disk does not give back any more, it gets from the others: they have all of it."""
+"""A node repairs a corrupt log from the other replicas."""
 
 import concurrent.futures
 import os
@@ -9,7 +9,7 @@ import raw_http
 from millrace_cluster import Cluster
 from test_cluster import Writer, all_is_well, wait_until
 
-# A small cache, so that what is old is read from the disk.
+# A small cache, so that old records are read from disk.
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "1GiB", "--cache-bytes-max", "16MiB"]
 MIB = 1 << 20
 
@@ -25,7 +25,7 @@ def segments(node):
 
 
 def flip(path, places):
-    """Changes bytes of a file, also below a server that has it open."""
+    """Flips one bit at each offset of a file, which a running server may have open."""
     with open(path, "r+b") as file:
         for place in places:
             file.seek(place)
@@ -41,7 +41,7 @@ def test_a_node_whose_log_is_damaged_starts_and_gets_what_it_has_lost(cluster):
     damaged = cluster.nodes[2]
     with Writer(basin) as writer:
         for attempt in range(3):
-            marker = f"to be damaged {attempt}".encode()
+            marker = f"to be corrupted {attempt}".encode()
             assert basin.stream("s0").append(marker.decode()).status == 200
             count = writer.count
             wait_until(lambda count=count: writer.count > count + 50)
@@ -53,7 +53,7 @@ def test_a_node_whose_log_is_damaged_starts_and_gets_what_it_has_lost(cluster):
             all_is_well(cluster)
             assert "a part of the log is damaged" in damaged.log_end()
             assert not (damaged.data / "damaged").exists()
-    # Two that were never damaged stop in turn: what each has acknowledged with the other is on the third disk as well.
+    # Stop each intact node in turn. The repaired node must hold every acknowledged record.
     for node in cluster.nodes[:2]:
         node.kill()
         cluster.wait([other for other in cluster.nodes if other is not node])
@@ -86,8 +86,8 @@ def test_old_records_that_are_damaged_come_from_another_node(cluster):
     with concurrent.futures.ThreadPoolExecutor(4) as readers:
         list(readers.map(read_all, range(4)))
     borrowed = sum(each.metric("millrace_shard_borrowed_reads_total") for each in cluster.nodes)
-    print("reads that went on with another node's records:", borrowed)
+    print("reads served by another replica:", borrowed)
     assert borrowed > 0
-    # What was damaged is written again.
+    # Read repair rewrites the corrupt records.
     wait_until(lambda: sum(each.metric("millrace_shard_mended_rows_total") for each in cluster.nodes) > 30, 60)
     read_all()

@@ -16,7 +16,7 @@ from millrace_process import wait_until
 from tcp_proxy import PeerProxy
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
-# The limits in engine/src/shard/outcome_cache.rs and server/src/peers/asks.rs.
+# The server's limits on cached append outcomes and on forwarded requests.
 OUTCOMES_MAX = 32_768
 FORWARDED_REQUESTS_MAX = 16_384
 

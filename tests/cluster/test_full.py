@@ -1,4 +1,4 @@
-"""Logs of different sizes fill up. Appends are refused in time, a deletion still gets through, and all nodes come back without anybody's help."""
+"""Logs of different sizes fill up. Appends are rejected in time, deletion still works, and all nodes recover."""
 
 import concurrent.futures
 import os
@@ -23,7 +23,7 @@ def cluster(tmp_path):
 
 
 def fill(stream):
-    """Appends until that is refused for longer than it takes to find another leader. Returns the last refusal."""
+    """Appends until rejections last longer than a leader change would. Returns the last rejection."""
     taken = time.monotonic()
     while True:
         answer = stream.append(BODY)
@@ -45,7 +45,7 @@ def test_full_logs_have_room_again_after_a_deletion(cluster):
     with concurrent.futures.ThreadPoolExecutor() as pool:
         refusals = list(pool.map(fill, streams))
     assert {(refusal.status, refusal.code) for refusal in refusals} == {(502, "hot_server")}
-    assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, "two nodes went on without the smallest"
+    assert sum(stream.tail()["seq_num"] for stream in streams) * len(BODY) > 160 << 20, "two nodes should continue without the smallest"
     for stream in streams:
         wait_until(lambda: stream.send("DELETE").status in (202, 404))
     all_is_well(cluster)

@@ -1,4 +1,4 @@
-"""What travels between nodes: fewer bytes than clients have written, where the settings ask for that."""
+"""Traffic between nodes: compression and per-record overhead."""
 
 import json
 import os
@@ -7,7 +7,7 @@ import raw_http
 from millrace_cluster import Cluster
 
 ARGUMENTS = ["--shards", "1", "--fronts", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "512MiB"]
-# So many that each node leads some of them.
+# Enough streams that each node leads some.
 STREAMS = [f"s{number}" for number in range(12)]
 
 
@@ -47,4 +47,4 @@ def test_little_travels_beside_a_lone_record(tmp_path):
         for _ in range(500):
             assert basin.stream("s").append("x" * 100).status == 200
         to_each = (leader.metric("millrace_peer_sent_bytes_total") - before) / 2
-        assert 100 < to_each / 500 < 200, "as they lie in memory, its headers alone have 158 bytes"
+        assert 100 < to_each / 500 < 200, "headers should be delta-encoded; in memory they alone take 158 bytes"

@@ -96,7 +96,7 @@ def test_a_data_directory_and_a_bucket_of_the_previous_release_are_served_and_re
         for _ in range(80):
             acknowledged.append(server, "native-0", LARGE)
         acknowledged.append_to_all(server)
-        wait_until(lambda: is_restorable(tmp_path, driver, previous, acknowledged), "the tier has all", 120, 2)
+        wait_until(lambda: is_restorable(tmp_path, driver, previous, acknowledged), "the tier has all records", 120, 2)
         server.kill_running()
     shutil.copytree(tmp_path / "tier", tmp_path / "tier-copy")
     before_upgrade = {name: dict(records) for name, records in acknowledged.records.items()}

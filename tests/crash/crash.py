@@ -1,18 +1,20 @@
-"""Kills the server while clients append, starts it again, and checks what must hold; round after round, on one data directory.
+"""Crash test: repeatedly kills the server under load, restarts it on the same directory and checks its invariants.
 
 After every restart, for every stream:
-  every acknowledged batch is there, whole, in order, once, at the numbers and times of its ack;
-  every record a follower saw is there;
-  a batch without an answer is there whole or not at all, and what was absent once stays absent;
-  a batch refused with a definite error is absent;
-  seq_nums are dense, times never fall, the tail is where the records end;
-  the fencing token is that of the last fence record, and nothing below an acknowledged trim is readable;
-  streams that were created exist.
-One round in six ends with SIGTERM instead: exit status 0, and the same checks.
 
-`kill -9` keeps the page cache, so this proves recovery and ordering, not that the device was synced.
+- Every acknowledged batch is stored whole, in order and once, with the sequence numbers and timestamps of its ack.
+- Every record that a tailing reader saw is stored.
+- A batch without a response is stored whole or not at all. A batch that was absent once stays absent.
+- A batch that was rejected with a definite error is absent.
+- Sequence numbers have no gaps, timestamps never decrease, and the tail follows the last record.
+- The fencing token is that of the last fence record, and nothing below an acknowledged trim is readable.
+- Every stream whose creation was acknowledged exists.
 
-The seed fixes sizes, kinds and pauses; the interleaving of threads stays the machine's own.
+One round in six ends with SIGTERM instead, and requires exit status 0 in addition to the same checks.
+
+`kill -9` preserves the page cache, so this test verifies recovery and ordering, but not that the device was synced.
+
+The seed determines sizes, operations and pauses, but not the interleaving of threads.
 """
 
 import http.client
@@ -24,7 +26,7 @@ import ledger
 import raw_http
 import writers
 
-# Small segments and a small cache: the log wraps into new files, and reads come from the disk.
+# Small segments and a small cache, so that the log spans many files and reads come from disk.
 ARGUMENTS = ["--shards", "2", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"]
 
 STREAMS = ["shared-a", "shared-b", "session", "match", "fenced"]
@@ -41,7 +43,7 @@ class Run:
         self.starts = self.acked = self.verified = 0
 
     def round(self, number):
-        """One life of the server: start, append, end, start again, verify. Returns a line about it."""
+        """Runs one round: start, append, kill, restart and verify. Returns a summary line."""
         rng = self.rng
         interrupted = number > 0 and rng.random() < 0.2
         if interrupted:
@@ -52,7 +54,7 @@ class Run:
             self.create(basin)
 
         stop = threading.Event()
-        crew = self.crew(basin, number, stop)
+        crew = self.make_clients(basin, number, stop)
         for worker in crew:
             worker.start()
         time.sleep(rng.choice([0.02, 0.1, 0.3, 0.6, 1.0, 1.5]) * (0.5 + rng.random()))
@@ -67,7 +69,7 @@ class Run:
         for worker in crew:
             worker.join(30)
             if worker.is_alive():
-                raise RuntimeError(f"{worker.name} hangs though the server is gone")
+                raise RuntimeError(f"{worker.name} hangs although the server has exited")
             if worker.problem:
                 raise worker.problem
 
@@ -82,12 +84,12 @@ class Run:
         self.acked += acked
         self.verified += records
         return (
-            f"{'SIGTERM' if gently else 'kill -9'}{' after a death at start' if interrupted else ''}, {acked} batches acked, "
-            f"{records} records verified, up again in {restart_seconds:.2f} s"
+            f"{'SIGTERM' if gently else 'kill -9'}{' after a startup crash' if interrupted else ''}, {acked} batches acked, "
+            f"{records} records verified, restarted in {restart_seconds:.2f} s"
         )
 
     def die_while_starting(self):
-        """A recovery that is itself cut short must leave nothing worse behind."""
+        """Kills the server during recovery, which must not make the data unrecoverable."""
         self.server.spawn()
         time.sleep(self.rng.random() * 0.3)
         self.server.kill()
@@ -99,7 +101,7 @@ class Run:
         for name in STREAMS:
             basin.create_stream(name=name)
 
-    def crew(self, basin, number, stop):
+    def make_clients(self, basin, number, stop):
         def seed():
             return random.Random(self.rng.getrandbits(64))
 
@@ -108,7 +110,7 @@ class Run:
         crew += [writers.Session(basin, [self.ledgers["session"], *shared], f"s{i}-{number}", seed(), stop) for i in range(2)]
         crew += [writers.Match(basin, [self.ledgers["match"]], f"m-{number}", seed(), stop)]
         crew += [writers.Fence(basin, [self.ledgers["fenced"]], f"f-{number}", seed(), stop)]
-        # The writer that counts its numbers trims by itself: a record of another would disturb it.
+        # The `Match` writer trims its own stream, because another client's trim record would break its numbering.
         trimmed = [book for book in self.ledgers.values() if book.name != "match"]
         crew += [writers.Trim(basin, trimmed, f"t-{number}", seed(), stop)]
         crew += [writers.Follow(basin, [book], f"r-{number}", seed(), stop) for book in (self.ledgers["session"], shared[0])]
@@ -126,8 +128,8 @@ class Run:
                 time.sleep(0.1)
                 records = self.read_everything(stream, tail)
             book.verify(records, tail, trims_are_done=self.trim_seconds_max > 0)
-            # A token that nobody holds: the answer names the one in force, and nothing is appended.
-            answer = stream.append("never", fencing_token="nobody holds this")
+            # An append with an unused token fails, and the response reveals the active token.
+            answer = stream.append("never", fencing_token="an unused token")
             if answer.status != 412 or answer.json() != {"fencing_token_mismatch": book.fencing_token}:
                 raise ledger.Violation(f"{book.name}: fencing token should be {book.fencing_token!r}: {answer}")
             count += len(records)
@@ -139,7 +141,7 @@ class Run:
                 break
         missing = (self.extra_streams | set(STREAMS)) - listed
         if missing:
-            raise ledger.Violation(f"created streams are gone: {sorted(missing)}")
+            raise ledger.Violation(f"created streams are missing: {sorted(missing)}")
         return count
 
     def read_everything(self, stream, tail):
@@ -147,11 +149,11 @@ class Run:
 
 
 class Unreadable(ledger.Violation):
-    """A read that should have been answered was not."""
+    """A read that should have succeeded failed."""
 
 
 def read_everything(stream, tail):
-    """All readable records below `tail`, in one session."""
+    """Returns all readable records below `tail`, read in one session."""
     records = []
     if tail["seq_num"] == 0:
         return records
@@ -162,7 +164,7 @@ def read_everything(stream, tail):
             try:
                 got = session.read_frame()
             except (EOFError, http.client.HTTPException) as problem:
-                raise Unreadable(f"{stream.name}: the read broke off: {problem}") from problem
+                raise Unreadable(f"{stream.name}: the read was interrupted: {problem}") from problem
             if got is None:
                 return records
             flag, payload = got

@@ -1,17 +1,17 @@
-"""What the crash test knows about one stream: which batches were tried, how each ended, and what must therefore be readable.
+"""The oracle of the crash test: the batches sent to a stream, their outcomes, and what must therefore be readable.
 
-A record's body begins with its id, `<batch>.<index>|`; the rest is the id repeated, so that a damaged body shows. A fence's
-token is its batch id, and a trim's is `trim-<point>`: points only rise, so that each names one trim.
+A record's body is its ID, `<batch>.<index>|`, repeated so that corruption is detectable. A fence's token is its batch
+ID. A trim's batch ID is `trim-<point>`, which is unique because trim points only increase.
 """
 
 import threading
 
 class Violation(Exception):
-    """A promise of the server is broken."""
+    """The server violated a guarantee."""
 
 
 class Batch:
-    """One append: `sizes` of its records and how it ended."""
+    """One append: the `sizes` of its records, and its outcome."""
 
     UNKNOWN, ACKED, REFUSED = "unknown", "acked", "refused"
 
@@ -22,7 +22,7 @@ class Batch:
         self.command = command
         self.state = Batch.UNKNOWN
         self.ack = None
-        # An earlier restart showed it.
+        # True once the batch was found after a restart.
         self.found = False
 
     def bodies(self):
@@ -38,13 +38,14 @@ class Ledger:
     def __init__(self, name):
         self.name = name
         self.lock = threading.Lock()
-        # Batches that may be readable. What a restart shows to be absent moves to `absent`; what is trimmed is forgotten.
+        # Batches that may be readable. A batch missing after a restart moves to `absent`; a trimmed batch is dropped.
         self.batches = {}
         self.absent = set()
-        # seq_num -> (batch_id, index, timestamp or None): acknowledged, seen by a follower, or found by an earlier restart.
+        # seq_num -> (batch_id, index, timestamp or None), for records that were acknowledged, seen by a tailing reader
+        # or found after an earlier restart.
         self.known = {}
         self.tail = 0
-        # Trims stay below this, so that nothing of unknown fate is ever trimmed.
+        # Trims stay below this position, so that a batch with an unknown outcome is never trimmed.
         self.verified_tail = 0
         self.trim_acked = 0
         self.trim_tried = 0
@@ -77,12 +78,12 @@ class Ledger:
                 self.trim_acked = max(self.trim_acked, batch.command[1])
 
     def refused(self, batch):
-        """A definite error: it must never become readable."""
+        """Records a definite error. The batch must never become readable."""
         with self.lock:
             batch.state = Batch.REFUSED
 
     def seen(self, record):
-        """A follower got this record: it is committed."""
+        """Records that a tailing reader received `record`, which is therefore committed."""
         batch_id, index = identify(record)
         with self.lock:
             self._know(record["seq_num"], batch_id, index, record["timestamp"])
@@ -99,7 +100,7 @@ class Ledger:
     # ------------------------------------------------------------ after a restart
 
     def verify(self, records, tail, trims_are_done=True):
-        """Checks `records`, all that is readable, and takes what it finds as known from now on."""
+        """Checks `records`, the stream's whole readable content, and requires them to be present from now on."""
         with self.lock:
             self._check_shape(records, tail, trims_are_done)
             places = {}
@@ -120,14 +121,14 @@ class Ledger:
         numbers = [record["seq_num"] for record in records]
         if numbers != list(range(first, tail["seq_num"])):
             gap = next((n for n, m in zip(numbers, range(first, tail["seq_num"] + 1)) if n != m), "the end")
-            raise Violation(f"{self.name}: not dense from {first} to {tail['seq_num']}: breaks at {gap}")
+            raise Violation(f"{self.name}: gap in sequence numbers from {first} to {tail['seq_num']}, at {gap}")
         if first > self.trim_tried or trims_are_done and first < self.trim_acked:
             raise Violation(f"{self.name}: begins at {first}; trims acked to {self.trim_acked}, tried to {self.trim_tried}")
         times = [record["timestamp"] for record in records]
         if any(later < earlier for earlier, later in zip(times, times[1:])):
-            raise Violation(f"{self.name}: times fall")
+            raise Violation(f"{self.name}: timestamps decrease")
         if times and times[-1] != tail["timestamp"]:
-            raise Violation(f"{self.name}: the tail says {tail['timestamp']}, the last record {times[-1]}")
+            raise Violation(f"{self.name}: the tail has timestamp {tail['timestamp']}, but the last record has {times[-1]}")
 
     def _check_record(self, record, places):
         batch_id, index = identify(record)
@@ -136,13 +137,13 @@ class Ledger:
         if batch_id in self.absent:
             raise Violation(f"{where}: was refused, or absent after an earlier restart")
         if batch is None or index not in range(len(batch.sizes)):
-            raise Violation(f"{where}: nobody wrote this")
+            raise Violation(f"{where}: no client wrote this record")
         if batch.state == Batch.REFUSED:
             raise Violation(f"{where}: was refused with a definite error")
         if (batch_id, index) in places:
             raise Violation(f"{where}: is also at {places[batch_id, index]}")
         if batch.command is None and record["body"] != body(batch_id, index, batch.sizes[index]):
-            raise Violation(f"{where}: has a damaged body of {len(record['body'])} bytes")
+            raise Violation(f"{where}: has a corrupt body of {len(record['body'])} bytes")
         places[batch_id, index] = record["seq_num"]
         known = self.known.get(record["seq_num"])
         if known and known[:2] != (batch_id, index):
@@ -153,21 +154,21 @@ class Ledger:
             raise Violation(f"{where}: was acked with time {batch.ack['start']['timestamp']}, has {record['timestamp']}")
 
     def _check_batch(self, batch, places, first):
-        """Whole and in a row, or not there; a batch that a trim cut is judged by what is left of it."""
+        """Checks that a batch is whole and contiguous, or absent. Trimmed records of the batch are ignored."""
         found = {i: places[batch.batch_id, i] for i in range(len(batch.sizes)) if (batch.batch_id, i) in places}
         if not found:
             if batch.state == Batch.ACKED and batch.ack["end"]["seq_num"] > first:
-                raise Violation(f"{self.name}: acked batch {batch.batch_id} is gone: {batch.ack}")
+                raise Violation(f"{self.name}: acked batch {batch.batch_id} is missing: {batch.ack}")
             return
         starts = {seq_num - index for index, seq_num in found.items()}
         if len(starts) != 1:
-            raise Violation(f"{self.name}: batch {batch.batch_id} is torn apart: {found}")
+            raise Violation(f"{self.name}: batch {batch.batch_id} is not contiguous: {found}")
         expected = {i for i in range(len(batch.sizes)) if min(starts) + i >= first}
         if set(found) != expected:
             raise Violation(f"{self.name}: only {len(found)} of {len(expected)} records of batch {batch.batch_id}")
 
     def _adopt(self, records, tail, places, first):
-        """What is there is there for good, what is absent stays absent, what is trimmed is forgotten."""
+        """Updates the oracle: present records must stay, absent batches must stay absent, trimmed ones are dropped."""
         for record in records:
             batch_id, index = identify(record)
             self.known[record["seq_num"]] = (batch_id, index, record["timestamp"])
@@ -190,7 +191,7 @@ class Ledger:
 
 
 def identify(record):
-    """`(batch id, index)` of a record read back."""
+    """Returns `(batch ID, index)` of a record that was read."""
     if len(record["headers"]) == 1 and record["headers"][0][0] == b"":
         name, argument = record["headers"][0][1], record["body"]
         if name == b"trim":

@@ -1,4 +1,4 @@
-"""The ledger of the crash test finds each kind of breach: a checker that never fails checks nothing."""
+"""Checks that the oracle of the crash test detects each kind of violation."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def record(batch_id, index, seq_num, size=20, timestamp=5):
 
 @pytest.fixture
 def book():
-    """`a` (two records) is acked at 0, the fate of `b` (two records) is open, `c` was refused."""
+    """Batch `a` (two records) is acked at 0, `b` (two records) has an unknown outcome, and `c` was rejected."""
     book = Ledger("s")
     a, b, c = Batch("a", [20, 20]), Batch("b", [20, 20]), Batch("c", [20])
     for batch in (a, b, c):
@@ -54,7 +54,8 @@ def test_an_open_batch_may_be_there_whole_or_not_at_all(book, records):
         A + [record("b", 0, 2, timestamp=4), record("b", 1, 3, timestamp=4)],
     ],
     ids=[
-        "lost", "half lost", "swapped", "renumbered", "doubled", "torn", "turned", "refused", "foreign", "gap", "damaged", "retimed", "times fall",
+        "lost", "half lost", "swapped", "renumbered", "duplicated", "torn", "reversed", "rejected", "foreign", "gap",
+        "corrupt", "timestamp changed", "timestamps decrease",
     ],
 )  # fmt: skip
 def test_a_breach_is_found(book, records):

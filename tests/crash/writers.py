@@ -1,7 +1,7 @@
-"""The clients of the crash test. Each is a thread that works until the server is gone, and writes in a ledger what it tried and learnt.
+"""The clients of the crash test. Each is a thread that runs until the server exits and reports to an oracle.
 
-An answer below 500 that is no success is definite: the batch must stay absent. Anything else (a 5xx, a broken connection) leaves
-its fate open.
+An error status below 500 is definite, so the batch must stay absent. After a 5xx status or a broken connection, the
+outcome is unknown.
 """
 
 import collections
@@ -17,7 +17,7 @@ DEAD = (OSError, EOFError, http.client.HTTPException)
 
 
 class Writer(threading.Thread):
-    """`work` is called until it raises one of `DEAD`, a violation, or `stop` is set."""
+    """Calls `work` until it raises a connection error or a violation, or until `stop` is set."""
 
     def __init__(self, basin, books, name, rng, stop):
         super().__init__(name=name, daemon=True)
@@ -33,11 +33,11 @@ class Writer(threading.Thread):
         try:
             while not self.stop.is_set():
                 self.work()
-        except TimeoutError as problem:  # whoever is gone breaks the connection: this one hangs
+        except TimeoutError as problem:  # A dead server breaks the connection, so a timeout means that it hangs.
             self.problem = problem
         except DEAD:
             pass
-        except Exception as problem:  # carried to the main thread, which ends the run
+        except Exception as problem:  # The main thread raises it again.
             self.problem = problem
 
     def new_batch(self, records_max=20, bytes_max=3000):
@@ -49,7 +49,7 @@ class Writer(threading.Thread):
         return Batch(f"{self.name}-{self.count}", [self.rng.randint(0, largest) for _ in range(count)])
 
     def post(self, connection, book, batch, **conditions):
-        """One unary append in protobuf; returns the answer when it was refused."""
+        """Sends one unary protobuf append. Returns None on success, or else the error response."""
         path = "/v1/streams/" + raw_http.segment(book.name) + "/records"
         kind = {"content-type": "application/protobuf", "accept": "application/protobuf"}
         book.begin(batch)
@@ -77,7 +77,7 @@ def records_of(batch):
 
 
 class Unary(Writer):
-    """One batch after the other, on streams that others write too."""
+    """Sends sequential appends to streams that other clients also write."""
 
     def run(self):
         self.connection = self.connect()
@@ -86,7 +86,7 @@ class Unary(Writer):
     def work(self):
         refused = self.post(self.connection, self.rng.choice(self.books), self.new_batch())
         if refused and refused.status not in (429, 500, 502, 503, 504):
-            raise ledger.Violation(f"{self.name}: an unconditional append was answered {refused}")
+            raise ledger.Violation(f"{self.name}: an unconditional append failed with {refused}")
 
 
 class Session(Writer):
@@ -110,7 +110,7 @@ class Session(Writer):
                 pass
 
     def take_ack(self, session, book, unacked):
-        """False when the session has ended; a definite refusal refuses all that waits."""
+        """Reads one ack. Returns False if the session ended; a definite error rejects all unacknowledged batches."""
         got = session.read_frame()
         if got is None:
             raise EOFError("the session ended early")
@@ -127,7 +127,7 @@ class Session(Writer):
 
 
 class Match(Writer):
-    """The only writer of its stream, trims included: every batch says which number it must get."""
+    """The only writer of its stream, including trims. Every append uses `match_seq_num`."""
 
     def run(self):
         self.connection = self.connect()
@@ -140,7 +140,7 @@ class Match(Writer):
             wrong = self.next_seq_num + self.rng.choice([1, 5, 1000])
             refused = self.post(self.connection, book, batch, match_seq_num=wrong)
             if refused is None or refused.status == 412 and refused.json() != {"seq_num_mismatch": self.next_seq_num}:
-                raise ledger.Violation(f"{self.name}: {wrong} instead of {self.next_seq_num} was answered {refused}")
+                raise ledger.Violation(f"{self.name}: match_seq_num {wrong} instead of {self.next_seq_num} returned {refused}")
             if refused.status >= 500:
                 raise EOFError
             return
@@ -154,14 +154,14 @@ class Match(Writer):
                 raise ledger.Violation(f"{self.name}: wanted {self.next_seq_num}, got {batch.ack}")
             self.next_seq_num = batch.ack["end"]["seq_num"]
         elif refused.status >= 500:
-            # Its fate is open, so the next number is too: leave the rest of this life to the others.
+            # The outcome is unknown, and so is the next sequence number. Stop until the next round.
             raise EOFError
         else:
-            raise ledger.Violation(f"{self.name}: {self.next_seq_num} is the next number, answered {refused}")
+            raise ledger.Violation(f"{self.name}: {self.next_seq_num} is the next sequence number, but the append returned {refused}")
 
 
 class Fence(Writer):
-    """The only writer of its stream: takes over with a new token now and then, and appends under it."""
+    """The only writer of its stream. Appends with a fencing token, and occasionally sets a new one."""
 
     def run(self):
         self.connection = self.connect()
@@ -182,11 +182,11 @@ class Fence(Writer):
         elif refused.status >= 500:
             raise EOFError
         else:
-            raise ledger.Violation(f"{self.name}: {self.token!r} is in force, answered {refused}")
+            raise ledger.Violation(f"{self.name}: {self.token!r} is the active token, but the append returned {refused}")
 
 
 class Trim(Writer):
-    """Trims what earlier lives of the server left, now and then."""
+    """Periodically trims records that earlier rounds wrote."""
 
     def run(self):
         self.connection = self.connect()
@@ -204,7 +204,7 @@ class Trim(Writer):
 
 
 class Follow(Writer):
-    """Reads what is committed, live: it must survive."""
+    """A tailing reader. Every record that it receives must survive a crash."""
 
     def work(self):
         book = self.books[0]
@@ -221,7 +221,7 @@ class Follow(Writer):
 
 
 class Create(Writer):
-    """Creates streams; `books` is the set of those acknowledged."""
+    """Creates streams. Here `oracles` is the set of names whose creation was acknowledged."""
 
     def work(self):
         self.stop.wait(0.02 + self.rng.random() * 0.3)

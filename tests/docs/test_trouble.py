@@ -1,4 +1,5 @@
-"""docs/trouble.md quotes what the program says: each message that it has must be in the sources, in one text."""
+"""Checks that every message quoted in the troubleshooting guide occurs within a single string literal in the sources.
+"""
 
 import pathlib
 import re
@@ -6,18 +7,18 @@ import re
 import pytest
 
 ROOT = pathlib.Path(__file__).parents[2]
-# Said by the system, or by the client.
+# Messages that come from the operating system or from a client.
 OF_OTHERS = {"Address already in use", "certificate verify failed", "unknown certificate"}
 
 
 def quoted():
-    """What stands between backticks in the first column."""
+    """Returns the backtick-quoted messages in the first column of the guide's tables."""
     rows = re.findall(r"^\| (.*?) \| ", (ROOT / "docs" / "trouble.md").read_text(), re.M)
     return [message for row in rows for message in re.findall(r"``? ?(.*?) ?``?(?=[ ,|]|$)", row)]
 
 
 def texts(source):
-    """The string literals of Rust source, as they are said: without the breaks of lines, and a gap for each value."""
+    """Yields the string literals of a Rust source file, with continuation lines joined and `…` for each placeholder."""
     source = re.sub(r"^\s*//.*$", "", source, flags=re.M).replace("'\"'", "").replace("'\\\"'", "")
     for raw, plain in re.findall(r'r#"(.*?)"#|"((?:[^"\\]|\\.)*)"', source, re.S):
         text = raw or re.sub(r"\\\n\s*", "", plain).replace('\\"', '"').replace("\\n", "\n")
@@ -28,7 +29,7 @@ ALL = [text for crate in ("server", "api", "engine", "model", "tiering") for pat
 
 
 def says(message, text):
-    """Whether the parts of the message come in this order; what stands for a value may be any text."""
+    """Returns whether the parts of `message` occur in `text` in order. `…` matches any text."""
     parts = [part.strip(" :") for part in message.split("…")]
     pattern = ".*".join(re.escape(part) for part in parts if part not in OF_OTHERS)
     return re.search(pattern, text, re.S) is not None

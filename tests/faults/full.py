@@ -1,5 +1,7 @@
-"""No room on the device: appends go on as long as there is some, then are refused in a way that says so, and go on by
-themselves when there is room again. Nothing that was acknowledged is lost.
+"""Disk-full and resource exhaustion scenarios.
+
+Appends succeed while there is free space, then fail with a clear error, and resume automatically once space is freed.
+No acknowledged record is lost.
 """
 
 import time
@@ -7,22 +9,22 @@ import time
 import raw_http
 from lives import expect, server, until
 
-# A second is how often the server tries; a loaded machine takes longer.
+# The server retries every second, but a loaded machine takes longer.
 RECOVERY_SECONDS_MAX = 15
 BODY_BYTES = 250_000
-# A server that makes faults says what it is about to do, and when it does.
+# Markers of the log lines in which a fault-injection build announces its plan and each injected fault.
 OF_PLAN = ("this binary makes faults", "engine::driver::faults:")
 
 
 def file_system(place, driver):
     is_full = place / "full"
     is_full.touch()
-    # Two segments at start; from then on the device is full.
+    # Two segments are prepared at startup. After that, the device is full.
     plan = f"prepare:enospc:after=2:while={is_full}"
     with server(place, driver, plan) as one:
         log = Log(one)
         log.append_until_full()
-        expect(log.count * BODY_BYTES > 24 << 20, f"only {log.count} appends before it was full: two segments were ready")
+        expect(log.count * BODY_BYTES > 24 << 20, f"full after only {log.count} appends, although two segments were ready")
         warnings = said(one, "No space left on device")
         expect(warnings and ".seg" in warnings[0] and "it is tried again" in warnings[0], one.log_end())
         log.check_others()
@@ -30,21 +32,24 @@ def file_system(place, driver):
         log.append_after_room()
         time.sleep(2)
         expect(len(said(one, "No space left on device")) < 40, "the log is flooded")
-        expect(one.terminate() == 0, "it does not stop")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
     log.check_all(server(place, driver, ""))
     return f"full after {log.full_at} appends; {warnings[0].split('WARN')[-1].strip()[-110:]}"
 
 
 def shortage(place, driver, errno, said_errno):
-    """Descriptors or memory run out, as a client may bring about: nothing ends, nobody is told that the log is full, and all
-    goes on when there is enough again, with the segments that are recycled, too."""
+    """Exhausts file descriptors or memory, which a client can cause.
+
+    The server must keep running and must not report a full log. It must resume, including segment recycling, once the
+    resource is available again.
+    """
     unmakeable, unreadable = place / "unmakeable", place / "unreadable"
     plan = f"create:{errno}:while={unmakeable},open:{errno}:while={unreadable}"
     arguments = ["--log-bytes-max", "128MiB", "--cache-bytes-max", "4MiB"]
     with server(place, driver, plan, arguments) as one:
         log = Log(one)
         deadline = time.monotonic() + 120
-        # Until segments are used again.
+        # Append until segments are recycled.
         while log.count < 500:
             expect(time.monotonic() < deadline and log.append(), f"no more than {log.count} appends")
             if log.count % 20 == 0:
@@ -57,7 +62,7 @@ def shortage(place, driver, errno, said_errno):
         expect(first.status in (200, 429), f"a read while {errno}: {first}")
         log.check_others()
         expect(any("it is tried again" in line for line in said(one, said_errno)), one.log_end())
-        # What is dead is found in files that can be read: then there are segments to be had, and it is these that fail.
+        # Once files are readable, the liveness scan frees segments. Preparing those segments is then what fails.
         unreadable.unlink()
         while not (of_segments := [line for line in said(one, said_errno) if ".seg" in line]):
             append_until_busy(log, errno, deadline)
@@ -72,21 +77,21 @@ def shortage(place, driver, errno, said_errno):
         for _ in range(3):
             for _ in range(60):
                 while log.stream.append("small").status == 429:
-                    expect(time.monotonic() < deadline, "it is still short")
+                    expect(time.monotonic() < deadline, "appends are still throttled")
                     time.sleep(0.1)
                 expect(log.append(), "the log is full")
             log.trim()
-        expect(one.metric("millrace_shard_segments{") <= 8, "more segments than may be")
+        expect(one.metric("millrace_shard_segments{") <= 8, "more segments than the limit allows")
         until(30, lambda: segments_count(one) == one.metric("millrace_shard_segments{"), "the server has lost a segment")
-        expect(one.terminate() == 0, "it does not stop")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
     log.check_all(server(place, driver, ""))
     return f"{log.count} appends; {of_segments[0].split('WARN')[-1].strip()[-110:]}"
 
 
 def append_until_busy(log, errno, deadline):
-    """Appends until one is told to come later. Little of the log is live at any time: so it is never full."""
+    """Appends until the server returns 429. Little of the log is live, so it must never be full."""
     while True:
-        expect(time.monotonic() < deadline, f"nobody is told to come later while {errno}")
+        expect(time.monotonic() < deadline, f"no append returned 429 during {errno}")
         body = f"{log.count} " + "f" * BODY_BYTES
         answer = log.stream.append(body)
         if answer.status == 429:
@@ -99,7 +104,7 @@ def append_until_busy(log, errno, deadline):
 
 
 def checkpoint(place, driver, plan):
-    """Segments are used again only behind a checkpoint. While none can be written the log fills up."""
+    """Segments are recycled only after a checkpoint, so the log fills up while checkpoints fail."""
     broken = place / "broken"
     broken.touch()
     plan = f"{plan}:while={broken}"
@@ -111,16 +116,16 @@ def checkpoint(place, driver, plan):
         log.check_others()
         expect(len(said(one, "checkpoint")) < 40, f"the log is flooded with {len(said(one, 'checkpoint'))} lines")
         broken.unlink()
-        # The next attempt comes with the next write, and a full log takes no appends: a trim is always taken.
+        # The next write triggers the retry. A full log rejects appends, but always accepts a trim.
         log.trim()
         log.append_after_room()
-        expect(one.terminate() == 0, "it does not stop")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
     log.check_all(server(place, driver, ""))
     return f"full after {log.full_at} appends; {warnings[0].split('WARN')[-1].strip()[-110:]}"
 
 
 def now_and_then(place, driver):
-    """Every second attempt at anything of the housekeeper fails. Appends may be refused; what was acknowledged is there."""
+    """Fails background file operations at random. Appends may be rejected, but acknowledged records survive."""
     plan = "prepare:eio:p=50:seed=3,checkpoint:eio:p=10:seed=4,rename:eio:p=50:seed=5"
     refused = 0
     with server(place, driver, plan, ["--log-bytes-max", "112MiB"]) as one:
@@ -133,9 +138,9 @@ def now_and_then(place, driver):
                 time.sleep(0.1)
             if log.count % 20 == 0:
                 log.trim()
-        expect(one.terminate() == 0, "it does not stop")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
     log.check_all(server(place, driver, ""))
-    return f"{log.count} appends through an 80 MiB log, {refused} refused on the way"
+    return f"{log.count} appends through an 80 MiB log, {refused} rejected"
 
 
 def segments_count(one):
@@ -143,7 +148,7 @@ def segments_count(one):
 
 
 def said(one, what):
-    """Warnings in the server's log with this in them, without those that only tell of the plan."""
+    """Returns the server's warnings that contain `text`, except those of fault injection itself."""
     lines = one.log_path.read_text(errors="replace").splitlines()
     return [line for line in lines if "WARN" in line and what in line and not any(of_plan in line for of_plan in OF_PLAN)]
 
@@ -153,7 +158,7 @@ def is_full(answer):
 
 
 def when_there_is_room(make):
-    """What `make` creates. A full log takes neither basins nor streams, and the very first segment may be late."""
+    """Returns the result of `make`, retrying while the log is full. The first segment may be prepared late."""
     deadline = time.monotonic() + RECOVERY_SECONDS_MAX
     while True:
         try:
@@ -165,20 +170,20 @@ def when_there_is_room(make):
 
 
 class Log:
-    """A stream that takes numbered bodies, one at a time."""
+    """A stream that receives numbered records, one at a time."""
 
     def __init__(self, one):
         self.one = one
         self.basin = when_there_is_room(raw_http.Account(one.target).create_basin)
         self.stream = when_there_is_room(lambda: self.basin.create_stream(name="s"))
-        # The number of the next body; its sequence number may be larger, since trims are records too.
+        # The number of the next body. Its sequence number may be larger, because trims are also records.
         self.count = 0
         self.kept = {}
         self.trim_point = 0
         self.full_at = 0
 
     def append(self):
-        """True when it was taken, False when the log is full. While room is being made it waits. Anything else is a failure."""
+        """Returns True if the append succeeded, or False if the log is full. Retries on 429 and fails otherwise."""
         body = f"{self.count} " + "f" * BODY_BYTES
         deadline = time.monotonic() + RECOVERY_SECONDS_MAX
         answer = self.stream.append(body)
@@ -195,7 +200,7 @@ class Log:
     def trim(self):
         point = max(self.kept, default=0)
         answer = self.stream.trim(point)
-        expect(answer.status == 200, f"a trim is refused: {answer}")
+        expect(answer.status == 200, f"a trim was rejected: {answer}")
         self.trim_point = point
         self.kept = {seq_num: body for seq_num, body in self.kept.items() if seq_num >= point}
 
@@ -209,16 +214,16 @@ class Log:
         for _ in range(5):
             started = time.monotonic()
             self.append()
-            expect(time.monotonic() - started < 5, "a refusal takes too long")
+            expect(time.monotonic() - started < 5, "a rejection took too long")
 
     def check_others(self):
         answer = self.stream.read(tail_offset=1, count=1)
-        expect(answer.status == 200 and answer.json()["records"], f"a read is disturbed: {answer}")
+        expect(answer.status == 200 and answer.json()["records"], f"a read failed: {answer}")
 
     def append_after_room(self):
         deadline = time.monotonic() + RECOVERY_SECONDS_MAX
         while not self.append():
-            expect(time.monotonic() < deadline, f"still full {RECOVERY_SECONDS_MAX} s after there was room")
+            expect(time.monotonic() < deadline, f"still full {RECOVERY_SECONDS_MAX} s after space was freed")
             time.sleep(0.1)
         for _ in range(20):
             while not self.append():
@@ -233,8 +238,8 @@ class Log:
                 answer = stream.read(seq_num=at, count=1000)
                 expect(answer.status == 200, f"{answer}")
                 records = answer.json()["records"]
-                expect(records, f"nothing from {at} on, below the tail {tail}")
+                expect(records, f"no records from {at}, although the tail is {tail}")
                 found |= {record["seq_num"]: record.get("body", "")[:16] for record in records}
                 at = records[-1]["seq_num"] + 1
         lost = [seq_num for seq_num, body in self.kept.items() if found.get(seq_num) != body]
-        expect(not lost, f"{len(lost)} acknowledged records lost, from {min(lost, default=0)} on")
+        expect(not lost, f"{len(lost)} acknowledged records lost, the first at {min(lost, default=0)}")

@@ -1,4 +1,4 @@
-"""What the checks share: a server that makes faults, exit statuses, and how to wait."""
+"""Shared helpers of the fault tests: a server with fault injection, exit statuses and polling."""
 
 import os
 import time
@@ -6,14 +6,14 @@ import time
 from millrace_process import Millrace, binary
 
 BINARY = os.environ.get("MILLRACE_FAULTS_BIN") or binary()
-# One shard and small segments: the log moves through files within a second.
+# One shard and small segments, so that the log spans several files within a second.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
-# docs/operations.md, "Exit statuses".
+# The exit statuses are documented in docs/reference/errors.md.
 EXIT_SETTINGS, EXIT_DAMAGED, EXIT_DEVICE, EXIT_SYSTEM = 2, 65, 70, 73
 
 
 class Failure(Exception):
-    """A promise of the server is broken."""
+    """The server violated a guarantee."""
 
 
 def expect(holds, otherwise):

@@ -1,8 +1,8 @@
-"""Makes the device of a running server fail, fall short, fill up or crawl, and checks what docs/durability.md promises.
+"""Injects I/O errors, short writes, full disks and slow disks, and checks docs/concepts/durability.md.
 
-Needs a binary with the feature `faults` (engine/src/driver/faults.rs), named by MILLRACE_FAULTS_BIN.
+Needs a binary with the `faults` feature, named by MILLRACE_FAULTS_BIN.
 
-The seed fixes when a fault strikes and what clients send; the interleaving of threads stays the machine's own.
+The seed determines when faults occur and what clients send, but not the interleaving of threads.
 """
 
 import pathlib
@@ -24,7 +24,7 @@ from millrace_process import binary
 
 pytestmark = pytest.mark.every_driver
 
-# A fault of the log's device, and what the last line must say of it.
+# Each fatal fault of the log device, with a pattern that the final log line must match.
 DEATHS = [
     ("write:eio", "write .* Input/output error"),
     ("sync:eio", "sync .* Input/output error"),
@@ -101,36 +101,36 @@ def test_torn_writes_lose_no_acknowledged_record(tmp_path_factory, driver, seed,
 
 
 def die(place, driver, plan, said, seed):
-    """Clients of all kinds append until the fault ends the process; then it starts without faults, and is asked for everything."""
+    """Appends until the fault ends the process, then restarts without faults and verifies every stream."""
     one = server(place, driver, plan)
     run = crash.Run(one, random.Random(seed), 10)
     one.start()
     basin = raw_http.Basin(one.target, run.basin_name)
     run.create(basin)
     stop = threading.Event()
-    crew = run.crew(basin, 0, stop)
+    crew = run.make_clients(basin, 0, stop)
     for worker in crew:
         worker.start()
     until(60, lambda: not one.alive(), "the fault does not end the process")
     stop.set()
     for worker in crew:
         worker.join(30)
-        expect(not worker.is_alive(), f"{worker.name} hangs though the server is gone")
+        expect(not worker.is_alive(), f"{worker.name} hangs although the server has exited")
         if worker.problem:
             raise worker.problem
     expect(one.process.returncode == EXIT_DEVICE, f"exit status {one.process.returncode}")
     told = [line for line in one.log_end().splitlines() if "the log cannot be written" in line]
-    expect(len(told) == 1 and re.search(said, told[0]) and ".seg" in told[0], f"the reason is told as {told}")
+    expect(len(told) == 1 and re.search(said, told[0]) and ".seg" in told[0], f"unexpected error lines: {told}")
     expect("panicked" not in one.log_end(), one.log_end())
     one.environment["MILLRACE_FAULTS"] = ""
     one.start()
     records = run.verify(raw_http.Basin(one.target, run.basin_name))
-    expect(one.terminate() == 0, "it does not stop")
-    return f"{sum(worker.acked for worker in crew)} batches acked, {records} records there"
+    expect(one.terminate() == 0, "the server did not stop cleanly")
+    return f"{sum(worker.acked for worker in crew)} batches acked, {records} records verified"
 
 
 def unreadable(place, driver):
-    """Reads that meet the fault are told so, in time; appends, the tail and reads from memory go on; then all is there."""
+    """Reads that hit the fault fail promptly, other requests succeed, and all records are readable afterwards."""
     bad = place / "bad"
     with server(place, driver, f"read:eio:while={bad}", ["--cache-bytes-max", "16MiB"]) as one:
         basin = raw_http.Account(one.target).create_basin()
@@ -140,22 +140,22 @@ def unreadable(place, driver):
             expect(stream.append(*bodies[at : at + 10]).status == 200, "an append fails")
         bad.touch()
         answer = stream.read(seq_num=0, count=10)
-        expect(answer.status == 500 and answer.code == "storage", f"a read of what cannot be read: {answer}")
+        expect(answer.status == 500 and answer.code == "storage", f"an unreadable record returned {answer}")
         with raw_http.Session.read(stream, seq_num=0, count=700) as session:
             status = session.read_head()
             if status == 200:
                 status, _ = session.read_terminal()
-            expect(status == 500, f"a session is answered {status}")
-        expect(stream.append("new").status == 200, "an append is disturbed")
-        expect(stream.read(tail_offset=1).json()["records"][0]["body"] == "new", "the tail is disturbed")
+            expect(status == 500, f"a read session returned {status}")
+        expect(stream.append("new").status == 200, "an append failed during the read fault")
+        expect(stream.read(tail_offset=1).json()["records"][0]["body"] == "new", "a read from the cache failed")
         said = [line for line in one.log_end().splitlines() if "read " in line and "Input/output error" in line]
-        expect(said and any(name in said[0] for name in (".seg", ".tbl")), f"nobody who keeps the server is told: {one.log_end()}")
+        expect(said and any(name in said[0] for name in (".seg", ".tbl")), f"the read error was not logged: {one.log_end()}")
         bad.unlink()
         got = []
         while len(got) < len(bodies):
             got += [record["body"] for record in stream.read(seq_num=len(got), count=1000).json()["records"]]
         expect(got[: len(bodies)] == bodies, "wrong records")
-        expect(one.terminate() == 0, "it does not stop")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
     return answer.json()["message"]
 
 
@@ -170,16 +170,16 @@ def unreadable_at_start(place, driver):
     told = one.log_end().splitlines()[-1]
     expect(re.search(r"does not give back .*\.seg at offset \d+: Input/output error", told), told)
     inspected = subprocess.run([BINARY, "inspect", str(one.data)], capture_output=True, text=True, timeout=60)
-    expect(inspected.returncode == 0, f"a plan does not concern inspect: {inspected}")
+    expect(inspected.returncode == 0, f"inspect should ignore the fault plan: {inspected}")
     one.environment["MILLRACE_FAULTS"] = ""
     with one:
         stream.basin.target = stream.target = one.target
-        expect(stream.read(seq_num=0).json()["records"][0]["body"] == "kept", "it is not there")
+        expect(stream.read(seq_num=0).json()["records"][0]["body"] == "kept", "the record is missing")
     return told[told.index("log/") :][:60]
 
 
 def unsynced_at_start(place, driver):
-    """A kill leaves extents in caches. A start that cannot get them to the disk must not serve them."""
+    """A kill leaves unsynced extents in caches. If recovery cannot sync them, the server must not start."""
     one = server(place, driver, "")
     one.start()
     stream = raw_http.Account(one.target).create_basin().create_stream(name="s")
@@ -193,12 +193,12 @@ def unsynced_at_start(place, driver):
     one.environment["MILLRACE_FAULTS"] = ""
     with one:
         stream.basin.target = stream.target = one.target
-        expect(stream.read(seq_num=0).json()["records"][0]["body"] == "kept", "it is not there")
+        expect(stream.read(seq_num=0).json()["records"][0]["body"] == "kept", "the record is missing")
     return told[-80:]
 
 
 def slow(place, driver, plan):
-    """Everything is answered, with success, and the stop is clean."""
+    """Every request succeeds on a slow device, and shutdown is clean."""
     one = server(place, driver, plan)
     with one:
         basin = raw_http.Account(one.target).create_basin()
@@ -226,14 +226,14 @@ def slow(place, driver, plan):
         for thread in threads:
             thread.join(30)
         expect(not any(thread.is_alive() for thread in threads), "an append hangs")
-        expect(not problems, f"an append is refused: {problems}")
-        expect(max(slowest) >= 1.4, "the fault did not strike")
+        expect(not problems, f"an append was rejected: {problems}")
+        expect(max(slowest) >= 1.4, "the fault was not triggered")
         expect(min(counts) > 20, f"too slow: {counts}")
         started = time.monotonic()
-        expect(one.terminate() == 0, "it does not stop")
-        expect(time.monotonic() - started < 15, "the stop takes too long")
+        expect(one.terminate() == 0, "the server did not stop cleanly")
+        expect(time.monotonic() - started < 15, "shutdown took too long")
     with server(place, driver, "") as again:
         basin.target = again.target
         tails = [raw_http.Basin(again.target, basin.name).stream(f"s{number}").tail()["seq_num"] for number in range(4)]
-        expect(sum(tails) == sum(counts), f"{sum(counts)} acknowledged, {sum(tails)} there")
+        expect(sum(tails) == sum(counts), f"{sum(counts)} acknowledged, {sum(tails)} stored")
     return f"{sum(counts)} appends, the slowest {max(slowest):.1f} s"

@@ -1,8 +1,10 @@
-"""What a power cut may leave, on real files: of the extents that were being written when the process was killed, any
-sectors are missing. All that was acknowledged is there; what was not is there whole or not at all. And a sector of what
-was durable is missing: the start is refused and names the segment.
+"""Simulates torn writes after a power loss, on real files.
 
-Syncs are slow, so that several extents are in flight when the process is killed.
+Random sectors are zeroed in the extents that were in flight when the process was killed. Every acknowledged batch must
+survive, and every other batch must be whole or absent. If a sector of a durable extent is zeroed instead, the server
+must refuse to start and name the segment.
+
+Syncs are slowed down, so that several extents are in flight at the kill.
 """
 
 import random
@@ -42,7 +44,7 @@ def ends(place, driver, seed):
 
 
 def in_flight(place, extents, durable, acked):
-    """The extents that no acknowledged batch is in. Some may be acked although none behind them says yet that they are durable."""
+    """Returns the extents without acknowledged batches. An extent can be acked before a later one marks it durable."""
     suspects = [extent for extent in extents if extent.lsn >= durable]
     while suspects:
         data = copy(place, "without")
@@ -57,7 +59,7 @@ def in_flight(place, extents, durable, acked):
 
 
 def write(place, driver, rng):
-    """Pipelines appends and kills the server while the last extents are on their way. Returns the bodies acked and sent."""
+    """Pipelines appends and kills the server with extents in flight. Returns the acked and the sent batches."""
     with server(place, driver, f"sync:slow={SYNC_MS}") as one:
         stream = raw_http.Account(one.target).create_basin(name="torn-basin").create_stream(name="s")
         sent = [[f"{batch}.{n} ".encode() + b"t" * rng.choice([10, 3000, 40_000]) for n in range(4)] for batch in range(BATCHES)]
@@ -71,7 +73,7 @@ def write(place, driver, rng):
                 acked += 1
             for bodies in sent[20:]:
                 session.send_frame(raw_http.append_input(records(bodies)))
-            # The first extent goes out alone, the others when it is durable.
+            # The first extent is written alone, and the others follow once it is durable.
             first = session.read_ack()
             time.sleep(SYNC_MS / 3000)
             one.kill()
@@ -86,27 +88,27 @@ def write(place, driver, rng):
 
 
 def check(place, driver, kept, sent):
-    """Starts, with a beginning of what was sent that has all that was acked. Returns how many batches more."""
+    """Checks that recovery keeps a prefix of `sent` with all acked batches. Returns the number of extra batches."""
     with server(place, driver, "") as one:
         stream = raw_http.Basin(one.target, "torn-basin").stream("s")
         tail = stream.tail()["seq_num"]
-        expect(tail % 4 == 0, f"a batch is torn apart: {tail} records")
-        expect(tail // 4 >= len(kept), f"{len(kept)} batches were acked, {tail // 4} are there")
+        expect(tail % 4 == 0, f"a batch is incomplete: {tail} records")
+        expect(tail // 4 >= len(kept), f"{len(kept)} batches were acked, but only {tail // 4} are stored")
         bodies = []
         with raw_http.Session.read(stream, seq_num=0, count=tail) as session:
-            expect(session.read_head() == 200, f"it cannot be read: {session.status}")
+            expect(session.read_head() == 200, f"the stream is unreadable: {session.status}")
             for flag, payload in raw_http.frames(session.read_rest()):
                 expect(not flag & raw_http.TERMINAL, f"the read failed: {payload}")
                 bodies += [record["body"] for record in raw_http.read_batch(payload)["records"]]
         expect(bodies == [body for batch in sent[: tail // 4] for body in batch], "wrong records")
-        expect(stream.append("after", match_seq_num=tail).status == 200, "it takes nothing new")
+        expect(stream.append("after", match_seq_num=tail).status == 200, "an append after recovery failed")
         one.kill()
     shutil.rmtree(place)
     return tail // 4 - len(kept)
 
 
 def refuse(place, driver, rng, extents, durable, trial):
-    """A sector of an extent that another one says was durable, with something in it."""
+    """Zeroes a non-empty sector of an extent that a later extent marks durable, and expects startup to fail."""
     data = copy(place, f"lost-{trial}")
     extent = rng.choice([extent for extent in extents if extent.lsn + extent.bytes <= durable])
     bytes_of = (data / extent.path).read_bytes()[extent.offset : extent.offset + extent.bytes]
@@ -140,7 +142,7 @@ def inspect(data):
 
 
 def copy(place, name):
-    """A copy of the data directory at `place`, in a folder of its own."""
+    """Copies the data directory into the new subdirectory `name`, and returns the copy's path."""
     (place / name).mkdir()
     subprocess.run(["cp", "-r", "--sparse=always", str(place / "data"), str(place / name / "data")], check=True)
     return place / name / "data"

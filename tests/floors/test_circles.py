@@ -1,4 +1,4 @@
-"""`scripts/floors` finds a circle of imports inside a crate, however it is written, and nothing else."""
+"""Checks that `scripts/floors` finds import cycles in any syntax, and reports no false ones."""
 
 import importlib.util
 import pathlib
@@ -12,7 +12,7 @@ spec.loader.exec_module(circles)
 
 
 def found(folder, files):
-    """The rooms of each circle of a crate of these files, and the words that tell of it."""
+    """Writes `files` as a crate. Returns the subtrees of each cycle, and the report."""
     for name, text in files.items():
         path = folder / "crate" / "src" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -42,7 +42,7 @@ def test_a_circle_is_found_however_it_is_written(tmp_path, a):
     b = "use crate::a::A;\npub struct B;\npub fn make() -> B { B }"
     rooms, words = found(tmp_path, {**ROOMS, "a.rs": a + "\npub struct A;", "b.rs": b})
     assert rooms == [AB]
-    assert "circle in crate: a -> b -> a" in words and "b.rs:1 A" in words
+    assert "cycle in crate: a -> b -> a" in words and "b.rs:1 A" in words
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_a_name_that_is_handed_on_comes_from_where_it_is_defined(tmp_path):
         "a/deep.rs": "pub struct Deep;",
         "b.rs": "use crate::A;\npub struct B;",
     }
-    # By way of the crate's face or not: `b` takes what the room `a` has.
+    # `b` imports from the subtree `a`, even through a re-export at the crate root.
     assert found(tmp_path, files)[0] == [AB]
 
 
@@ -98,5 +98,5 @@ def test_the_shortest_way_round_is_told_first(tmp_path):
     }
     rooms, words = found(tmp_path, files)
     assert rooms == [["a", "b", "c"]]
-    assert words.splitlines()[0] == "circle in crate: a -> c -> a"
+    assert words.splitlines()[0] == "cycle in crate: a -> c -> a"
     assert "(and) crate::a -> crate::b" in words and "crate::d" not in words

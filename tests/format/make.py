@@ -1,7 +1,7 @@
-"""Makes a data directory with something of everything, for `test_format.py`: `make.py BINARY OUT.tar.xz`.
+"""Creates a golden data directory that uses every feature: `make.py BINARY OUT.tar.xz`.
 
-`format-1.tar.xz` was made so by version 0.1.0 (commit 76dcd06), killed at the end. It is never made again: what it is for is
-that later programs read what that one wrote.
+`format-1.tar.xz` was created this way with version 0.1.0 (commit 76dcd06), which was killed at the end. Never
+regenerate it: it verifies that later versions can read what that version wrote.
 """
 
 import base64
@@ -18,7 +18,7 @@ import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
 
 KEY = {"s2-encryption-key": base64.b64encode(bytes(range(32))).decode()}
-# The records are older than any retention when they are read.
+# Infinite retention, because the fixture is read long after any finite retention has expired.
 FOREVER = {"retention_policy": {"infinite": {}}}
 ARGUMENTS = ["--shards", "2", "--segment-bytes", "16MiB", "--log-bytes-max", "320MiB"]
 
@@ -56,7 +56,7 @@ def fill(account):
     done(secret.append("one", "two", headers=KEY))
     done(basin.stream("stream-6").send("POST", "/lease", {"holder": "somebody", "duration_ms": 3600000}))
     bulk = much(basin)
-    # Behind the last checkpoint.
+    # These records follow the last checkpoint.
     done(basin.stream("stream-7").append("after the checkpoint"))
     done(basin.stream("created-late").append("late"))
     names = [*(f"stream-{n}" for n in range(12) if n != 5), "created-late"]
@@ -65,7 +65,7 @@ def fill(account):
 
 
 def much(basin):
-    """Enough for checkpoints and for segments that are used again; most of it is trimmed."""
+    """Writes enough data to cause checkpoints and segment recycling, and trims most of it."""
     bulk = basin.create_stream(name="bulk")
     for n in range(900):
         done(bulk.append("z" * 60000 + str(n), *["z" * 60000] * 9))

@@ -1,5 +1,4 @@
-"""What an earlier version wrote, to the last record: it opens, is served, takes more, and opens again. What a later one wrote is
-refused."""
+"""On-disk format compatibility: older directories are readable and writable, and newer formats are rejected."""
 
 import json
 import pathlib
@@ -13,7 +12,7 @@ import make
 import millrace_process
 import raw_http
 
-# The records of "bulk" that its last trim left.
+# The number of records that the last trim left in the stream "bulk".
 BULK_LEFT = 3
 # The format that this version writes.
 FORMAT = 2
@@ -38,7 +37,7 @@ def check(server, wanted):
         else:
             assert make.read(basin.stream(name), stream["records"][0]["seq_num"]) == stream, name
     left = basin.stream("bulk").read(seq_num=wanted["bulk"]["tail"]["seq_num"] - BULK_LEFT, count=10).json()["records"]
-    assert left[0]["body"] == "z" * 60000, "the last of those that its trims left"
+    assert left[0]["body"] == "z" * 60000, "the untrimmed records should be readable"
     assert basin.stream("stream-4").read(seq_num=0, count=1).json()["records"][0]["seq_num"] == 3, "it was trimmed"
     names = {stream["name"] for stream in account_list(basin)}
     assert set(wanted) - {"secret"} <= names
@@ -55,7 +54,7 @@ def test_what_was_written_is_served_and_goes_on(directory):
         check(server, wanted)
         basin = raw_http.Basin(server.target, "format-one")
         fenced = basin.stream("stream-3")
-        assert fenced.append("x", fencing_token="another").status == 412, "its token is in force"
+        assert fenced.append("x", fencing_token="another").status == 412, "the fencing token should still be active"
         make.done(fenced.append("x", fencing_token="a-token"))
         assert basin.stream("stream-5").append("x").status in (200, 409), "it was being deleted"
         for name in ("stream-0", "stream-7", "brand-new"):
@@ -65,7 +64,7 @@ def test_what_was_written_is_served_and_goes_on(directory):
         server.kill()
         server.start()
         check(server, wanted)
-        # With a checkpoint of its own.
+        # A clean shutdown writes a checkpoint in the current format.
         server.terminate()
         assert f"format = {FORMAT}\n" in (data / "millrace.toml").read_text()
         inspected = subprocess.run([millrace_process.binary(), "inspect", data], capture_output=True, text=True, timeout=60)
@@ -75,7 +74,7 @@ def test_what_was_written_is_served_and_goes_on(directory):
 
 
 def refused(data):
-    """What is said of it."""
+    """Expects startup to fail on `data`, and returns the log."""
     server = millrace_process.Millrace(data)
     server.spawn()
     assert server.process.wait(60) == EXIT_DAMAGED

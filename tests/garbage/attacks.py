@@ -1,6 +1,6 @@
-"""The garbage itself. Each attack takes a seeded generator and a stream to aim at; its first line is its name in the report.
+"""Attacks that send malformed input. Each takes a seeded random generator and a target stream.
 
-An attack raises when an answer is wrong: garbage is the client's fault, so no answer to it may be a 500.
+An attack raises an exception if a response is wrong. Malformed input is a client error, so it must never cause a 500.
 """
 
 import gzip
@@ -20,7 +20,8 @@ def attack(function):
 
 
 def throw(target, data, answer_bytes_max=1 << 20, timeout=5):
-    """Sends `data` on a connection of its own and returns what comes back until the server closes or says nothing for `timeout`."""
+    """Sends `data` on a new connection and returns the bytes received until it closes or is idle for `timeout` seconds.
+    """
     received = b""
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as client:
         try:
@@ -34,11 +35,11 @@ def throw(target, data, answer_bytes_max=1 << 20, timeout=5):
 
 def expect_no_500(received):
     status = received[:12]
-    assert not status.startswith(b"HTTP/1.1 500"), f"garbage was answered with 500: {received[:500]!r}"
+    assert not status.startswith(b"HTTP/1.1 500"), f"malformed input caused a 500: {received[:500]!r}"
 
 
 def mutate(rng, data):
-    """A few bytes flipped, dropped, doubled, or a slice repeated."""
+    """Returns `data` with a few bytes flipped, dropped or inserted, or with a slice repeated."""
     data = bytearray(data)
     for _ in range(rng.choice([1, 1, 2, 5, 20])):
         at = rng.randrange(len(data)) if data else 0
@@ -75,14 +76,14 @@ def post(stream, content_type, body, more=""):
 
 @attack
 def random_bytes(rng, stream):
-    """random bytes"""
+    """Sends random bytes."""
     for size in [1, 2, 16, 100, 1000, 10_000, 100_000] * 4:
         expect_no_500(throw(stream.target, rng.randbytes(size), timeout=0.2))
 
 
 @attack
 def broken_requests(rng, stream):
-    """mutated HTTP/1.1 requests"""
+    """Sends mutated HTTP/1.1 requests."""
     body = b'{"records":[{"body":"x"}]}'
     whole = head(stream, length=len(body), more="connection: close\r\n") + body
     for _ in range(150):
@@ -91,7 +92,7 @@ def broken_requests(rng, stream):
 
 @attack
 def huge_heads(rng, stream):
-    """endless request lines and headers"""
+    """Sends oversized request lines and headers, and invalid body lengths."""
     for data in [
         b"GET /" + b"a" * 4_000_000 + b" HTTP/1.1\r\n\r\n",
         b"GET / HTTP/1.1\r\n" + b"".join(b"h%d: x\r\n" % i for i in range(100_000)) + b"\r\n",
@@ -108,7 +109,7 @@ def huge_heads(rng, stream):
 
 @attack
 def bad_queries(rng, stream):
-    """bad paths and queries"""
+    """Sends invalid paths and queries."""
     names = ["seq_num", "timestamp", "tail_offset", "count", "bytes", "until", "wait", "clamp", "limit", "prefix", "start_after"]
     values = ["", "-1", "1e9", "0x10", "18446744073709551615", "18446744073709551616", "NaN", "%00", "%ff%fe", "true", "💥", "%", "a" * 3000]
     for _ in range(200):
@@ -125,7 +126,7 @@ def bad_queries(rng, stream):
 
 @attack
 def bad_json(rng, stream):
-    """bad JSON, nested a hundred thousand deep and mutated"""
+    """Sends invalid JSON, including mutated documents and nesting 100,000 levels deep."""
     for body in [b"[" * 100_000, b'{"a":' * 100_000, b'{"records":' + b"[" * 100_000 + b"]" * 100_000 + b"}"]:
         post(stream, "application/json", body)
     for text in ['{"records":[{"body":"\\ud800"}]}', '{"records":[{"timestamp":1e400}]}', '{"records":' + "9" * 100_000 + "}", '{"a":"' + "x" * 1_000_000]:
@@ -137,7 +138,7 @@ def bad_json(rng, stream):
 
 @attack
 def bad_proto(rng, stream):
-    """bad and mutated protobuf"""
+    """Sends invalid and mutated protobuf messages."""
     good = append_input([b"a", b"b" * 100], match_seq_num=1 << 40, fencing_token="t")
     for _ in range(150):
         post(stream, "application/protobuf", rng.choice([mutate(rng, good), rng.randbytes(rng.randint(0, 300))]))
@@ -147,7 +148,7 @@ def bad_proto(rng, stream):
 
 @attack
 def bombs(rng, stream):
-    """compressed bombs and broken compression"""
+    """Sends decompression bombs and invalid compressed data."""
     bomb = gzip.compress(b"\0" * (256 << 20), 1)
     post(stream, "application/json", bomb, "content-encoding: gzip\r\n")
     post(stream, "application/protobuf", bomb, "content-encoding: gzip\r\n")
@@ -160,7 +161,7 @@ def bombs(rng, stream):
 
 @attack
 def bad_frames(rng, stream):
-    """s2s frames: random, truncated, of huge length, bombs, mutated"""
+    """Sends s2s frames that are random, truncated, oversized, mutated or decompression bombs."""
     good = frame(append_input([b"x" * 50]))
     bodies = [b"\xff" * 4, b"\x00\x00\x00", b"\x1f\xff\xff\x00" + b"x" * 1000, b"\x20\x00\x00\x00", frame(gzip.compress(b"\0" * (64 << 20)), GZIP)]
     bodies += [frame(b"", 0x80), frame(b"x", 0x60), frame(rng.randbytes(500), ZSTD), b"\x00\x00\x01\x00" * 50_000, good[:-1], good[:2]]
@@ -180,7 +181,7 @@ def bad_frames(rng, stream):
 
 @attack
 def abandoned_sessions(rng, stream):
-    """sessions opened by the hundred and dropped in the middle of a frame"""
+    """Opens hundreds of sessions and drops them in the middle of a frame."""
     sessions = []
     for i in range(200):
         session = Session.append(stream) if i % 2 else Session.read(stream, seq_num=0, wait=60)
@@ -193,7 +194,7 @@ def abandoned_sessions(rng, stream):
 
 @attack
 def readers_that_do_not_read(rng, stream):
-    """followers that never read what they asked for"""
+    """Opens read sessions and never consumes their responses."""
     for _ in range(4):
         assert stream.append("z" * 1_000_000).status == 200
     readers = [Session.read(stream, seq_num=0) for _ in range(50)]
@@ -205,7 +206,7 @@ def readers_that_do_not_read(rng, stream):
 
 @attack
 def many_connections(rng, stream):
-    """five hundred connections that say nothing"""
+    """Opens 500 idle connections."""
     address = raw_http.host_and_port(stream.target)
     clients = [socket.create_connection(address, timeout=5) for _ in range(500)]
     assert raw_http.request(stream.target, "GET", "/health").status == 200
@@ -218,7 +219,7 @@ def many_connections(rng, stream):
 
 @attack
 def random_h2(rng, stream):
-    """HTTP/2: random frames after a good preface"""
+    """Sends random HTTP/2 frames after a valid preface."""
     for _ in range(100):
         data = h2_by_hand.PREFACE + h2_by_hand.frame(h2_by_hand.SETTINGS, 0, 0)
         for _ in range(rng.randint(1, 20)):
@@ -230,7 +231,7 @@ def random_h2(rng, stream):
 
 @attack
 def h2_floods(rng, stream):
-    """HTTP/2: rapid resets, pings, settings, empty data, headers without end"""
+    """Floods HTTP/2 with rapid resets, pings, settings, empty DATA frames and endless CONTINUATION frames."""
     hello = h2_by_hand.PREFACE + h2_by_hand.frame(h2_by_hand.SETTINGS, 0, 0)
     request = b"\x82\x86" + h2_by_hand.literal(b":path", b"/health") + h2_by_hand.literal(b":authority", b"localhost")
     resets = b"".join(

@@ -1,5 +1,7 @@
-"""Damage on the disk: what was durable and is damaged makes the server refuse to start and name the file; what was not yet
-durable is cut off; whatever it does, it never serves wrong records, crashes or hangs.
+"""Tests recovery from on-disk corruption.
+
+If durable data is corrupt, the server refuses to start and names the file. Data that was not yet durable is truncated.
+The server must never serve wrong records, crash or hang.
 """
 
 import os
@@ -20,14 +22,15 @@ from millrace_process import START_SECONDS_MAX, Millrace, binary
 pytestmark = pytest.mark.xdist_group("corruption")
 
 SECTOR_BYTES = 4096
-# Small segments, so that sixty MiB fill several; one shard, so that its log holds everything.
+# With small segments, 60 MiB fills several of them. With one shard, a single log holds all records.
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"]
-# Only the last extents, which no later one vouches for, may be taken for torn: a few appends of four records at most.
+# Recovery may treat only the last extents as torn, because no later extent confirms that they were durable. They hold a
+# few appends of at most four records each.
 MISSING_RECORDS_MAX = 40
 
 
 class Failure(Exception):
-    """A promise of the server is broken."""
+    """The server violated a guarantee."""
 
 
 @pytest.fixture(scope="module")
@@ -79,20 +82,20 @@ def test_random_corruption_never_yields_wrong_records(original, seed, rounds):
 
 
 class Unreadable(Exception):
-    """The server says, with a 5xx, that it cannot read what it holds. That is honest."""
+    """The server reported with a 5xx status that it cannot read stored records. This is an acceptable outcome."""
 
     def __init__(self, bodies):
-        super().__init__(f"unreadable from record {len(bodies)} on")
+        super().__init__(f"unreadable starting at record {len(bodies)}")
         self.bodies = bodies
 
 
 class Original:
-    """A data directory with some sixty MiB in two streams, written in many commits."""
+    """A data directory with about 60 MiB in two streams, written in many commits."""
 
     def __init__(self, data, driver):
         self.data = data
         self.driver = driver
-        self.basin_name = "damage-basin"
+        self.basin_name = "corruption-basin"
         self.records = {}
 
     def write(self):
@@ -111,7 +114,7 @@ class Original:
                     raise Failure(f"{answer}")
                 records[name] += [body.encode() for body in bodies]
         finally:
-            # Killed, not stopped: a clean stop may leave a checkpoint, and recovery from the log is what is tested here.
+            # A clean shutdown may write a checkpoint. Kill the server instead, so that the tests exercise log recovery.
             server.kill()
         self.records = records
         return f"{sum(path.stat().st_blocks * 512 for path in self.segments()) >> 20} MiB on disk in {len(self.segments())} segments"
@@ -126,7 +129,7 @@ class Original:
             second.spawn()
             expect_refusal(second, first.data.name)
             if not first.healthy():
-                raise Failure("the first server is disturbed")
+                raise Failure("the first server became unhealthy")
 
     def run_inspect(self):
         command = [binary(), "inspect", "--extents", "--streams", str(self.copy("inspect"))]
@@ -144,24 +147,26 @@ class Original:
     def copy(self, name):
         target = self.data.with_name(name)
         shutil.rmtree(target, ignore_errors=True)
-        # Segments are mostly untouched zeros: keep them as holes.
+        # Segments are mostly zeros, so make a sparse copy.
         subprocess.run(["cp", "-r", "--sparse=always", str(self.data), str(target)], check=True)
         target.with_name(target.name + ".log").unlink(missing_ok=True)
         return target
 
 
 class Damaged:
-    """A copy of the original that one check damages."""
+    """A copy of the original data directory, which one test corrupts."""
 
     def __init__(self, original, name):
         self.original = original
         self.data = original.copy(name)
         self.server = Millrace(self.data, original.driver, ARGUMENTS)
 
-    # ------------------------------------------------------------ damage
+    # ------------------------------------------------------------ corruption
 
     def flip_in_log(self, part):
-        """A byte that was certainly durable: in the middle of what was written, and of an extent that others follow."""
+        """Flips a byte that is known to be durable: it is in the middle of the written data, and later extents follow
+        it.
+        """
         path, end = last_written(log_segments(self.data))
         at = nonzero_byte(path, int(end * part))
         flip(path, at)
@@ -170,16 +175,18 @@ class Damaged:
         return f"{path.name} at {at} of {end}"
 
     def accept_loss(self):
-        """After a refusal: the way out that the message names. What comes before the damage is there, now and from then on."""
+        """Recovers with `--accept-data-loss`, as the start-up error advises. Records before the corruption must survive
+        this start and the next.
+        """
         self.flip_in_log(0.5)
         with Millrace(self.data, self.original.driver, [*ARGUMENTS, "--accept-data-loss"]) as server:
             said = self.check_prefix(server, missing_max=sys.maxsize)
             kept = [read(server, self.original.basin_name, name) for name in ("one", "two")]
         if not any(kept):
-            raise Failure("nothing at all is left")
+            raise Failure("no records survived")
         with self.server as server:
             if [read(server, self.original.basin_name, name) for name in ("one", "two")] != kept:
-                raise Failure("the next start finds something else")
+                raise Failure("the records changed after another restart")
         return said
 
     def tear_last_sector(self):
@@ -207,7 +214,7 @@ class Damaged:
         return self.expect_refusal_or_correct(missing_max=0)
 
     def random_flip(self, rng):
-        """Up to eight bytes anywhere in the files, where there is anything."""
+        """Flips up to eight non-zero bytes in a random file."""
         files = [path for path in sorted(self.data.rglob("*")) if path.is_file() and last_nonzero(path) > 0]
         path = rng.choice(files)
         offsets = [nonzero_byte(path, rng.randrange(last_nonzero(path))) for _ in range(rng.choice([1, 1, 8]))]
@@ -216,7 +223,7 @@ class Damaged:
         self.server.spawn()
         return f"{path.relative_to(self.data)} at {offsets[0]}: {self.expect_refusal_or_correct()}"
 
-    # ------------------------------------------------------------ what must hold
+    # ------------------------------------------------------------ checks
 
     def expect_all(self):
         with self.server as server:
@@ -225,7 +232,7 @@ class Damaged:
                     raise Failure(f"stream {name} differs")
 
     def check_prefix(self, server, missing_max=MISSING_RECORDS_MAX):
-        """Each stream holds what it held, less a few records at the end, and takes new ones."""
+        """Checks that each stream has its original records, except for a few at the end, and accepts appends."""
         missing = 0
         for name in ("one", "two"):
             wanted = self.original.records[name]
@@ -233,20 +240,22 @@ class Damaged:
                 got = read(server, self.original.basin_name, name)
             except Unreadable as unreadable:
                 if unreadable.bodies != wanted[: len(unreadable.bodies)]:
-                    raise Failure(f"stream {name}: wrong records before the damage") from unreadable
-                return f"starts, {name} is {unreadable}"
+                    raise Failure(f"stream {name}: wrong records before the corruption") from unreadable
+                return f"started, {name} is {unreadable}"
             if got != wanted[: len(got)]:
                 raise Failure(f"stream {name}: record {next(i for i, (a, b) in enumerate(zip(got, wanted)) if a != b)} is wrong")
             missing += len(wanted) - len(got)
             answer = raw_http.Basin(server.target, self.original.basin_name).stream(name).append("after", match_seq_num=len(got))
             if answer.status != 200:
-                raise Failure(f"stream {name} takes nothing new: {answer}")
+                raise Failure(f"stream {name} rejected an append: {answer}")
         if missing > missing_max:
-            raise Failure(f"it starts, and {missing} acknowledged records are gone without a word")
-        return f"starts, {missing} records cut off"
+            raise Failure(f"the server started but silently lost {missing} acknowledged records")
+        return f"started, {missing} records truncated"
 
     def expect_refusal_or_correct(self, missing_max=MISSING_RECORDS_MAX):
-        """Refuses to start with a message, or starts and serves what was written, and nothing is missing but the last extents."""
+        """Checks that the server either exits with an error message, or serves all records except those in the last
+        extents.
+        """
         deadline = time.monotonic() + START_SECONDS_MAX
         try:
             while time.monotonic() < deadline:
@@ -255,19 +264,21 @@ class Damaged:
                 if self.server.healthy():
                     return self.check_prefix(self.server, missing_max)
                 time.sleep(0.02)
-            raise Failure(f"neither starts nor refuses: {self.server.log_end()}")
+            raise Failure(f"the server neither started nor exited: {self.server.log_end()}")
         finally:
             self.server.kill()
 
 
 def expect_refusal(server, named):
-    """Ends by itself with an error status, no panic, and a message that names `named`. Returns the message's last line."""
+    """Checks that the server exits with an error, without a panic, and mentions `named`. Returns the last line of its
+    output.
+    """
     try:
         status = server.process.wait(START_SECONDS_MAX)
     except subprocess.TimeoutExpired:
         healthy = server.healthy()
         server.kill()
-        raise Failure(f"it {'serves' if healthy else 'hangs'} instead of refusing: {server.log_end()}") from None
+        raise Failure(f"the server {'is serving' if healthy else 'hangs'} instead of refusing to start: {server.log_end()}") from None
     said = re.sub(r"\x1b\[[0-9;]*m", "", server.log_end())
     if status <= 0:
         raise Failure(f"exit status {status} instead of an error: {said}")
@@ -311,7 +322,7 @@ def log_segments(data):
 
 
 def last_nonzero(path):
-    """Where the written part of a zero-filled file ends, rounded up to whole sectors."""
+    """Returns the end offset of the written part of a zero-filled file. For a segment, rounds up to a whole sector."""
     end = 0
     with open(path, "rb") as file:
         at = 0
@@ -324,13 +335,15 @@ def last_nonzero(path):
 
 
 def last_written(segments):
-    """The last segment with anything in it, and where that ends."""
+    """Returns the last segment that contains data, and the end offset of that data."""
     written = [(path, last_nonzero(path)) for path in segments]
     return [(path, end) for path, end in written if end > SECTOR_BYTES][-1]
 
 
 def nonzero_byte(path, start):
-    """The first byte at or after `start` that is not zero, so that the flip hits content and not padding; past the end, from 0."""
+    """Returns the offset of the first non-zero byte at or after `start`, wrapping around, so that a flip misses
+    padding.
+    """
     for at in (start, 0):
         with open(path, "rb") as file:
             file.seek(at)
@@ -339,7 +352,7 @@ def nonzero_byte(path, start):
                 if stripped:
                     return at + len(block) - len(stripped)
                 at += len(block)
-    raise Failure(f"{path} holds nothing")
+    raise Failure(f"{path} contains only zeros")
 
 
 def flip(path, at, mask=0xFF):

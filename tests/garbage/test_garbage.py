@@ -1,6 +1,6 @@
-"""Throws garbage at the port. The server must stay alive, serve other clients and keep its memory bounded.
+"""Sends malformed input to the server, which must stay alive, serve other clients and keep its memory bounded.
 
-Same seed, same bytes (the interleaving with the bystander stays the machine's own).
+A seed determines the bytes that are sent, but not how they interleave with the requests of the well-behaved client.
 """
 
 import random
@@ -14,20 +14,21 @@ import raw_http
 import tls
 from millrace_process import Millrace
 
-# What the process may hold above what it held before the first attack.
+# Maximum growth of resident memory since before the first attack.
 GROWTH_BYTES_MAX = 400 << 20
 ARGUMENTS = ["--fronts", "1", "--cache-bytes-max", "64MiB", "--front-bytes-max", "128MiB"]
-# Longest that another client may wait for an answer while garbage comes in.
+# Maximum response time for a well-behaved client during an attack.
 BYSTANDER_SECONDS_MAX = 10
 
 
 class Failure(Exception):
-    """A promise of the server is broken."""
+    """The server violated a guarantee."""
 
 
 @pytest.fixture(scope="module")
 def plain_server(tmp_path_factory, driver):
-    """One server for all attacks, so that leaked memory adds up. Yields it, a basin and a check of its service."""
+    """Shares one server among all attacks, so that leaks add up. Yields a basin and a function that checks the server.
+    """
     with Millrace(tmp_path_factory.mktemp("port") / "data", driver, ARGUMENTS) as server:
         basin = raw_http.Account(server.target).create_basin()
         bystander = Bystander(basin.create_stream())
@@ -78,17 +79,17 @@ def expect_clean_exit(server):
 
 def expect_service(server, bystander, before):
     if not server.alive():
-        raise Failure(f"the server ended with {server.process.returncode}")
+        raise Failure(f"the server exited with status {server.process.returncode}")
     if raw_http.request(server.target, "GET", "/health", timeout=BYSTANDER_SECONDS_MAX).status != 200:
         raise Failure("/health is not OK")
     bystander.expect_progress()
     grown = server.resident_bytes() - before
     if grown > GROWTH_BYTES_MAX:
-        raise Failure(f"holds {grown >> 20} MiB more than before")
+        raise Failure(f"resident memory grew by {grown >> 20} MiB")
 
 
 class Bystander(threading.Thread):
-    """A well-behaved client that appends and reads all the time and keeps what goes wrong."""
+    """A well-behaved client that appends and reads continuously and records the first failure."""
 
     def __init__(self, stream):
         super().__init__(daemon=True)
@@ -118,7 +119,7 @@ class Bystander(threading.Thread):
         while self.count < count + 2 and self.problem is None and time.monotonic() < deadline:
             time.sleep(0.01)
         if self.problem is not None:
-            raise Failure(f"another client was disturbed: {self.problem!r}")
+            raise Failure(f"another client failed: {self.problem!r}")
         if self.count < count + 2 or self.slowest_seconds > BYSTANDER_SECONDS_MAX:
             raise Failure(f"another client waited {self.slowest_seconds:.1f} s")
 

@@ -1,4 +1,4 @@
-"""Garbage at a port that speaks TLS: before, in and behind the handshake. Others must be served all the while."""
+"""Attacks on a TLS port before, during and after the handshake. The server must keep serving other clients."""
 
 import contextlib
 import http.client
@@ -19,7 +19,7 @@ def attack(function):
 
 
 class TlsServer(Millrace):
-    """A server with a certificate of its own."""
+    """A server with a self-signed certificate."""
 
     def __init__(self, data, driver, arguments):
         super().__init__(data, driver, [*arguments, "--tls-self"])
@@ -46,7 +46,7 @@ class TlsServer(Millrace):
 
 
 def client_hello(server):
-    """The first bytes of a real client."""
+    """Returns the ClientHello of a real client."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     stream = server.context().wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
     with contextlib.suppress(ssl.SSLWantReadError):
@@ -60,17 +60,17 @@ def throw(server, data, timeout=0.2):
 
 @attack
 def random_bytes(rng, server):
-    """TLS: random bytes instead of a handshake"""
+    """Sends random bytes instead of a handshake."""
     for size in [1, 2, 5, 16, 100, 1000, 100_000] * 4:
         throw(server, rng.randbytes(size))
     for _ in range(50):
-        # Looks like a record of a handshake.
+        # The prefix looks like a TLS handshake record.
         throw(server, b"\x16\x03" + rng.randbytes(1) + rng.randbytes(2) + rng.randbytes(rng.randint(0, 20_000)))
 
 
 @attack
 def broken_hellos(rng, server):
-    """TLS: mutated client hellos"""
+    """Sends mutated and truncated ClientHello messages."""
     hello = client_hello(server)
     for _ in range(150):
         throw(server, attacks.mutate(rng, hello))
@@ -80,10 +80,10 @@ def broken_hellos(rng, server):
 
 @attack
 def clear_text(rng, server):
-    """TLS: clear text and its mutations"""
+    """Sends plaintext HTTP and mutations of it."""
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     whole = b"GET /v1/basins HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\n\r\n"
-    assert throw(server, whole, timeout=5).startswith(b"HTTP/1.1 400"), "clear text is told that this is https"
+    assert throw(server, whole, timeout=5).startswith(b"HTTP/1.1 400"), "a plaintext request must get a 400 response"
     for data in [preface, whole, b"GET /" + b"a" * 1_000_000]:
         for _ in range(30):
             attacks.expect_no_500(throw(server, attacks.mutate(rng, data)))
@@ -91,7 +91,7 @@ def clear_text(rng, server):
 
 @attack
 def garbage_behind_the_handshake(rng, server):
-    """TLS: garbage behind a good handshake, in records and in HTTP"""
+    """Sends malformed TLS records and malformed HTTP after a valid handshake."""
     for i in range(60):
         stream = server.connect()
         with contextlib.suppress(OSError):
@@ -100,20 +100,20 @@ def garbage_behind_the_handshake(rng, server):
                 stream.settimeout(0.2)
                 stream.recv(100)
             else:
-                # Below TLS: a record that no key fits.
+                # Bypass TLS to send a record that cannot be decrypted.
                 socket.socket.sendall(stream, b"\x17\x03\x03\x01\x00" + rng.randbytes(256))
         stream.close()
 
 
 @attack
 def abandoned_handshakes(rng, server):
-    """TLS: hundreds of handshakes that are begun and left"""
+    """Starts hundreds of handshakes and abandons them."""
     hello = client_hello(server)
     sockets = []
     for _ in range(400):
         raw = socket.create_connection(("127.0.0.1", server.port), timeout=10)
         raw.sendall(hello[: rng.randint(1, len(hello))])
         sockets.append(raw)
-    assert server.healthy(), "others are not served beside them"
+    assert server.healthy(), "abandoned handshakes block other clients"
     for raw in sockets:
         raw.close()

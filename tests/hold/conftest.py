@@ -1,4 +1,4 @@
-"""What the attacks share: servers of their own, each with the settings that its attack needs, and the driver under test."""
+"""Shared fixtures of the hardening tests. Each test starts its own servers with the settings that it needs."""
 
 import os
 import resource
@@ -10,7 +10,7 @@ import millrace_process
 
 @pytest.fixture
 def serve(tmp_path):
-    """A function that starts a server: `serve("--auth", "required", descriptors=(1024, 4096))`. All end with the test."""
+    """A function that starts a server for this test: `serve("--auth", "required", descriptors=(1024, 4096))`."""
     servers = []
 
     def start(*arguments, data="data", environment=None, descriptors=None):
@@ -28,6 +28,6 @@ def serve(tmp_path):
 
 @pytest.fixture(autouse=True, scope="session")
 def enough_descriptors():
-    """An attack with a thousand connections needs as many descriptors on this side."""
+    """Raises this process's descriptor limit, because some attacks open a thousand connections."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

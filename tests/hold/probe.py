@@ -1,4 +1,4 @@
-"""A well-behaved client beside an attack: one append, one read and one tail in turn, and how long each took."""
+"""A well-behaved client that runs during an attack. It appends, reads and checks the tail, and records latencies."""
 
 import http.client
 import json
@@ -7,13 +7,13 @@ import time
 
 import raw_http
 
-# However busy the machine is.
+# The longest that one request may take, even on a busy machine.
 SECONDS_MAX = 5
 PAUSE_SECONDS = 0.02
 
 
 class Probe(threading.Thread):
-    """Runs from `with Probe(stream) as probe:` to its end; then `statuses` and `p99_ms` tell how it was served."""
+    """Runs inside a `with` block. Afterwards, `statuses` and `p99_ms` describe the service that it received."""
 
     def __init__(self, stream, headers=None):
         super().__init__(daemon=True)
@@ -33,12 +33,12 @@ class Probe(threading.Thread):
     def __exit__(self, *_):
         self.is_over.set()
         self.join(60)
-        # A server that stops need not wait for it.
+        # Close the connection, so that a draining server does not wait for it.
         if self.connection is not None:
             self.connection.close()
 
     def run(self):
-        # An attack may be over before the first pause is.
+        # Run at least once, because the attack may end before the first pause does.
         is_over = False
         while not is_over:
             self.ask("POST", "/records", {"records": [{"body": "x"}]})
@@ -65,7 +65,7 @@ class Probe(threading.Thread):
         return ordered[int((len(ordered) - 1) * 0.99)] * 1000
 
     def check(self, p99_ms_max):
-        """Every request of the probe was served, and soon."""
+        """Asserts that every request succeeded within the latency limits."""
         assert self.statuses and set(self.statuses) <= {200, 201}, self.statuses
         assert max(self.seconds) <= SECONDS_MAX, f"{max(self.seconds):.1f} s for one request"
         assert self.p99_ms <= p99_ms_max, f"p99 {self.p99_ms:.1f} ms over {len(self.seconds)} requests"

@@ -1,5 +1,6 @@
-"""Absence is not emptiness: what is missing of a data directory refuses the start and says so. And a directory has one
-server, whatever is removed below it.
+"""Missing files in a data directory prevent startup with a clear error, and are never treated as an empty log.
+
+Also checks that only one server can use a directory, even if its lock file is deleted.
 """
 
 import os
@@ -57,7 +58,7 @@ def filled(serve):
 
 
 @pytest.mark.parametrize(
-    "damage, named",
+    "corrupt, message",
     [
         (lambda data: shutil.rmtree(data / "log"), "directory log is missing"),
         (lambda data: shutil.rmtree(data / "log" / "01"), "directory log/01 is missing"),
@@ -73,18 +74,18 @@ def filled(serve):
         "millrace.toml and log",
     ],
 )
-def test_what_is_missing_refuses_the_start(serve, damage, named):
+def test_missing_or_corrupt_files_prevent_startup(serve, corrupt, message):
     server, basin = filled(serve)
     assert server.terminate() == 0
     copy = server.data.with_name("copy")
     shutil.copytree(server.data, copy)
-    damage(server.data)
+    corrupt(server.data)
     before = sorted(path.relative_to(server.data) for path in server.data.rglob("*"))
     status, said = spawned(server)
-    assert status == EXIT_DAMAGED and named in said and "panicked" not in said, said
+    assert status == EXIT_DAMAGED and message in said and "panicked" not in said, said
     inspected = subprocess.run([millrace_process.binary(), "inspect", server.data], capture_output=True, text=True, timeout=60)
-    assert inspected.returncode == EXIT_DAMAGED and named in inspected.stderr, inspected
-    assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, "something was changed"
+    assert inspected.returncode == EXIT_DAMAGED and message in inspected.stderr, inspected
+    assert sorted(path.relative_to(server.data) for path in server.data.rglob("*")) == before, "the directory was modified"
     shutil.rmtree(server.data)
     copy.rename(server.data)
     server.start()
@@ -96,9 +97,9 @@ def test_a_directory_of_an_older_version_is_taken_and_remembered(serve):
     server, _ = filled(serve)
     assert server.terminate() == 0
     marks = sorted(server.data.glob("*.begun"))
-    assert [mark.name for mark in marks] == ["log-00.begun", "log-01.begun"]
-    for mark in marks:
-        mark.unlink()
+    assert [path.name for path in marks] == ["log-00.begun", "log-01.begun"]
+    for path in marks:
+        path.unlink()
     server.start()
     assert server.terminate() == 0
     assert sorted(server.data.glob("*.begun")) == marks
@@ -164,6 +165,6 @@ def test_an_idle_server_has_three_segments(serve):
     deadline = time.monotonic() + 20
     while len(segments(server.data)) < 3 and time.monotonic() < deadline:
         time.sleep(0.05)
-    # Nor does it make more when it has had time to.
+    # No further segments appear later.
     time.sleep(1)
     assert len(segments(server.data)) == 3

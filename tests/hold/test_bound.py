@@ -1,4 +1,4 @@
-"""The bound that the banner prints is one: all attacks at once stay within it, and nobody gets all of what it bounds."""
+"""The memory limit in the startup banner holds under all attacks at once, and no token can take the whole budget."""
 
 import contextlib
 import threading
@@ -33,7 +33,7 @@ def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
     peak, connections = 0, []
 
     def run(attack, *arguments):
-        with contextlib.suppress(OSError, EOFError, AssertionError):  # Cut, or refused for want of memory.
+        with contextlib.suppress(OSError, EOFError, AssertionError):  # Disconnected, or rejected for lack of memory.
             attack(*arguments)
 
     with contextlib.ExitStack() as stack:
@@ -49,10 +49,10 @@ def test_all_attacks_at_once_stay_within_what_the_banner_says(serve):
         for connection in connections:
             connection.close()
     served = [status for _ in range(50) if (status := ask(server, ground)) == 200 or time.sleep(0.2)]
-    assert served, "when they have gone it serves again"
+    assert served, "the server should recover after the attacks end"
     bound = millrace_process.memory_bound(server)
     print(f"{peak / MIB:.0f} MiB of {bound / MIB:.0f}")
-    assert peak <= bound, f"{peak // MIB} MiB are resident, and the banner says at most {bound // MIB}"
+    assert peak <= bound, f"{peak // MIB} MiB are resident, but the banner's limit is {bound // MIB}"
     assert server.alive()
 
 
@@ -64,7 +64,7 @@ def ask(server, ground):
 
 @pytest.mark.parametrize("kind", ["bodies", "frames"])
 def test_one_token_leaves_room_for_another_however_many_connections_it_has(serve, kind):
-    """A token may hold four times what it leaves free: four fifths of what nobody else wants."""
+    """A token may hold four times what it leaves free, which is four fifths of the memory that others do not use."""
     server = serve("--auth", "required", "--root-token", ROOT, "--fronts", "1", "--front-bytes-max", "64MiB")
     pool = 32 * MIB
     greedy, modest = issue(server, ROOT, "greedy"), issue(server, ROOT, "modest")
@@ -92,7 +92,7 @@ def test_one_token_leaves_room_for_another_however_many_connections_it_has(serve
         if kind == "bodies":
             assert held <= pool * 4 / 5 + 2 * MIB, f"{held / MIB:.1f} MiB of {pool // MIB}"
             assert statuses == [200] and time.monotonic() - started < 2, statuses
-        # Unfinished inputs are there already; whoever moves nothing for four seconds makes room.
+        # Unfinished inputs already hold the memory. A connection that stalls for four seconds is evicted.
         while statuses[-1] == 429 and time.monotonic() - started < 8:
             time.sleep(0.1)
             statuses.append(raw_http.request(server.target, "POST", path, headers, body).status)

@@ -1,4 +1,4 @@
-"""Clients that stand still: each kind of silence has its time, and nothing beside it winds that clock."""
+"""Timeouts for stalled clients. Each kind of stall has its own timeout, which other traffic does not reset."""
 
 import os
 import socket
@@ -15,7 +15,7 @@ from probe import Probe
 
 HEAD_SECONDS = 10
 TAKE_SECONDS = 60
-# A tick of the clock, another for the farewell, and a slow machine.
+# One timer tick to detect the timeout, one to close the connection, and an allowance for a slow machine.
 GRACE_SECONDS = 5
 IS_LONG = float(os.environ.get("HOLD_SECONDS", "0")) >= 60
 
@@ -56,7 +56,7 @@ def a_preface_in_drops(second):
 
 
 def a_head_that_does_not_end_beside_a_session(stream):
-    """A session may be silent for ever; a head that was begun on its connection may not."""
+    """A session may stay idle forever, but incomplete headers on the same connection must time out."""
     session = frame(HEADERS, 5, 1, request_head("GET", f"/v1{stream.path}/records?seq_num=0", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}))
     head = frame(HEADERS, 0, 3, request_head("GET", "/health"))
 
@@ -73,7 +73,7 @@ WITHOUT_A_REQUEST = [
 
 
 class Held(threading.Thread):
-    """Holds a connection as one of these does, and notes how long the server lets it."""
+    """Sends `script(second)` every second, and measures how long the server keeps the connection open."""
 
     def __init__(self, target, says, seconds_max):
         super().__init__(daemon=True)
@@ -103,8 +103,8 @@ def test_whoever_sends_no_whole_head_is_cut_after_ten_seconds(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     stream.append("first")
-    says = [*WITHOUT_A_REQUEST, a_head_that_does_not_end_beside_a_session(stream)]
-    held = [Held(server.target, says, 2 * HEAD_SECONDS) for says in says]
+    scripts = [*WITHOUT_A_REQUEST, a_head_that_does_not_end_beside_a_session(stream)]
+    held = [Held(server.target, says, 2 * HEAD_SECONDS) for says in scripts]
     with Probe(stream) as probe, h2_by_hand.Connection(server.target) as between_requests:
         assert between_requests.get("/health") == 200
         for connection in held:
@@ -113,13 +113,13 @@ def test_whoever_sends_no_whole_head_is_cut_after_ten_seconds(serve):
             connection.join(3 * HEAD_SECONDS)
         seconds = {connection.says.__name__: connection.seconds for connection in held}
         assert all(HEAD_SECONDS - 1 < s < HEAD_SECONDS + GRACE_SECONDS for s in seconds.values()), seconds
-        assert between_requests.ping(), "a connection that has asked something may be quiet"
+        assert between_requests.ping(), "a connection that has completed a request may stay idle"
     probe.check(p99_ms_max=500)
 
 
 @pytest.mark.skipif(not IS_LONG, reason="takes a minute: HOLD_SECONDS=60")
 def test_answers_that_nobody_takes_are_cut_whatever_else_is_asked(serve):
-    """A hundred answers into windows of nothing, and `/health` on the same connection every other second."""
+    """Blocks 100 responses with a zero window, and requests `/health` on the same connection every two seconds."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     assert stream.append("z" * 100_000).status == 200

@@ -1,4 +1,4 @@
-"""Connections cost descriptors, of which a process has so many: others may take them all, and the server goes on."""
+"""The server keeps working when client connections exhaust its file descriptor limit."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ DESCRIPTORS_MANY = 4096
 
 
 def connect_many(server, count):
-    """As many silent connections as can be had."""
+    """Opens up to `count` idle connections, stopping at the first failure."""
     connections = []
     with contextlib.suppress(OSError):
         while len(connections) < count:
@@ -36,7 +36,7 @@ def test_the_soft_limit_is_raised_to_the_hard_one(serve):
 
 @pytest.mark.parametrize("descriptors", [(256, 256), (512, 512), (256, 1024)])
 def test_silent_connections_take_no_descriptor_that_the_server_needs(serve, descriptors):
-    """Appends go on over segments that are opened and used again meanwhile."""
+    """Appends continue, although segments must be opened and recycled meanwhile."""
     server = serve(
         "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB", "--fronts", "1", "--shards", "1", descriptors=descriptors
     )
@@ -74,7 +74,7 @@ def test_silent_connections_take_no_descriptor_that_the_server_needs(serve, desc
 
 def test_a_server_without_a_descriptor_left_accepts_again_and_says_so_once(serve):
     server = serve("--fronts", "1", "--shards", "1")
-    # Less than it has calculated with.
+    # Lower the limit below the one that the server planned for.
     open_now = len(os.listdir(f"/proc/{server.pid}/fd"))
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (open_now + 5, open_now + 5))
     silent = connect_many(server, 100)

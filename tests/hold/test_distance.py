@@ -1,4 +1,4 @@
-"""Records of one stream may lie far apart on the disk, with those of others between them: a single read has all of them, up to its limits."""
+"""A single read returns all records up to its limits, even if other streams' records lie between them on disk."""
 
 import raw_http
 
@@ -12,7 +12,7 @@ def test_a_single_read_has_all_that_is_there(serve):
         assert small.append(str(number)).status == 200
         assert large.append("x" * 300_000).status == 200
     server.kill()
-    # Nothing is in memory now.
+    # After the restart, nothing is cached.
     server.start()
     basin = raw_http.Basin(server.target, basin.name)
     small, large = basin.stream(small.name), basin.stream(large.name)
@@ -23,6 +23,6 @@ def test_a_single_read_has_all_that_is_there(serve):
     assert read(small, seq_num=0) == list(range(40))
     assert read(small, seq_num=3, count=20) == list(range(3, 23))
     assert read(small, tail_offset=7) == list(range(33, 40))
-    # The limit of a single answer is a MiB.
+    # A single response is limited to 1 MiB.
     assert read(large, seq_num=0) == [0, 1, 2]
     assert read(large, seq_num=0, bytes=700_000) == [0, 1]

@@ -1,5 +1,4 @@
-"""Floods of HTTP/2 frames: they cost the connection that sends them, and nobody else's time. What clients do in earnest is
-no flood."""
+"""HTTP/2 frame floods close the offending connection and do not delay others. Normal traffic is not a flood."""
 
 import threading
 import time
@@ -23,7 +22,7 @@ def windows_up_and_down():
 FLOODS = {
     "settings": windows_up_and_down(),
     "pings": frame(PING, 0, 0, b"flooding") * 1000,
-    "ping answers": frame(PING, 1, 0, b"flooding") * 1000,
+    "ping acks": frame(PING, 1, 0, b"flooding") * 1000,
     "priorities": frame(PRIORITY, 0, 1, bytes([0, 0, 0, 0, 16])) * 1000,
     "window updates": frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4, "big")) * 1000,
     "unknown kinds": frame(99, 0, 0, b"") * 1000,
@@ -37,7 +36,7 @@ def follow(connection, stream, count):
 
 
 class Flood(threading.Thread):
-    """Sends the same bytes until the server cuts it, on connection after connection."""
+    """Sends the same bytes until the server closes the connection, then reconnects."""
 
     def __init__(self, stream, flood, streams_count, is_over):
         super().__init__(daemon=True)
@@ -78,7 +77,7 @@ def test_a_flood_of_control_frames_costs_its_connection_and_nobody_else(serve, k
     assert all(flood.cuts_count > 0 for flood in floods), [flood.sent_bytes for flood in floods]
     assert server.metric("millrace_connections_flooding_total") >= 4
     lines = server.log_path.read_bytes().count(b"floods")
-    assert lines == 1, "one line for all of them"
+    assert lines == 1, "all floods should share one log line"
 
 
 def test_a_flood_of_cancelled_requests_costs_its_connection(serve):
@@ -95,13 +94,13 @@ def test_a_flood_of_cancelled_requests_costs_its_connection(serve):
                     pairs.append(frame(HEADERS, 5, stream_id, block) + frame(RST_STREAM, 0, stream_id, (8).to_bytes(4, "big")))
                     stream_id += 2
                 connection.send(b"".join(pairs))
-    assert stream_id < 2 * 60_000, "it was cut late"
+    assert stream_id < 2 * 60_000, "the connection was closed too late"
     probe.check(p99_ms_max=1000)
 
 
 @pytest.mark.parametrize("count", [20, 21, 120, 500])
 def test_requests_that_are_opened_and_cancelled_at_once_end_no_other(serve, count):
-    """As a browser does when a page is left: the append session of the connection goes on."""
+    """Browsers do this when the user leaves a page. The append session on the same connection must continue."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     headers = {"s2-basin": stream.basin.name}
@@ -127,7 +126,7 @@ def test_requests_that_are_opened_and_cancelled_at_once_end_no_other(serve, coun
 
 
 def test_what_clients_do_in_earnest_is_no_flood(serve):
-    """A keep-alive that is eager, pages that are left again and again, and a reader that tells of each part it takes."""
+    """Simulates an eager keepalive, repeated page navigation, and a reader that sends many window updates."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     for _ in range(4):
@@ -157,7 +156,7 @@ def test_what_clients_do_in_earnest_is_no_flood(serve):
 
 
 def test_a_head_in_parts_without_end_is_bounded(serve):
-    """CONTINUATION after CONTINUATION, each with a little: the connection ends, and its memory is given back."""
+    """Endless small CONTINUATION frames close the connection, and its memory is released."""
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()
     before = server.resident_bytes()

@@ -1,4 +1,4 @@
-"""A log that fills up is no secret: its log lines, `/health`, `/readyz` and the metrics say so, and say when it has room again."""
+"""A full log and its recovery are reported in log lines, `/health`, `/readyz` and the metrics."""
 
 import time
 
@@ -19,7 +19,7 @@ def test_a_full_log_says_so_everywhere(serve):
     health = lambda path="/health": raw_http.request(server.target, "GET", path)
     stream = raw_http.Account(server.target).create_basin().create_stream()
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
-    # Two segments are the cleaner's.
+    # Two segments are reserved for the cleaner.
     assert server.metric("millrace_shard_log_bytes_max") == 32 * MIB and server.metric("millrace_shard_segments_max") == 4
     body = raw_http.append_input([b"x" * (MIB - 100)])
     proto = {"content-type": "application/protobuf"}
@@ -40,4 +40,4 @@ def test_a_full_log_says_so_everywhere(serve):
     assert eventually(lambda: "its log has room again" in server.log_end())
     assert health().body == b"OK" and server.metric("millrace_shard_log_full") == 0
     assert stream.append("after").status == 200
-    assert server.log_end(100_000).count("its log is full") == 1, "it is told of once"
+    assert server.log_end(100_000).count("its log is full") == 1, "the condition should be logged once"

@@ -1,4 +1,4 @@
-"""Calls for which nobody says who he is: they take no place from those who do, and hold little."""
+"""Unauthenticated gRPC calls (health watches and reflection) use no session slots and little memory."""
 
 import time
 
@@ -19,7 +19,7 @@ HEADERS = {"content-type": "application/grpc", "te": "trailers"}
 
 
 def watch(client, path=HEALTH_WATCH, headers=()):
-    """Opens a call that stays; its answer has begun when this returns."""
+    """Opens a long-lived call and waits for its response headers."""
     stream_id = client.open("POST", path, {**HEADERS, **dict(headers)}, ends=False)
     client.send_some(stream_id, raw_grpc.framed(b"" if path == HEALTH_WATCH else raw_http.block(7, b"")))
     if path == HEALTH_WATCH:
@@ -30,13 +30,13 @@ def watch(client, path=HEALTH_WATCH, headers=()):
 
 
 def fill(client, count, path=HEALTH_WATCH):
-    """As many as fit on a connection, all of them answered."""
+    """Opens `count` calls on one connection and waits for their response headers."""
     return [watch(client, path) for _ in range(count)]
 
 
 @pytest.fixture
 def authorised(serve):
-    """A server that wants tokens, with few session places, and its root token."""
+    """A server with required authentication and few session slots, and the headers for its root token."""
     secret = "mr_" + "a" * 40
     arguments = ["--fronts", "1", "--auth", "required", "--sessions-max", "8"]
     server = serve(*arguments, environment={"MILLRACE_ROOT_TOKEN": secret})
@@ -63,7 +63,7 @@ def test_watches_take_no_place_from_sessions(authorised):
             assert session.wait(lambda: opened in session.heads, 5) and session.heads[opened][":status"] == "200"
             page = raw_http.request(server.target, "GET", "/metrics", token).body.decode()
             assert "\nmillrace_sessions 1\n" in page
-            # 1,120 were asked for: the last found a place, and somebody with many lost one.
+            # 1,120 calls were opened. Each call beyond the limit evicted one from a connection with many.
             time.sleep(0.2)
             for client in clients:
                 client.receive(0.01)
@@ -101,7 +101,7 @@ def test_one_connection_has_few_of_them(serve, path):
 
 
 def test_large_heads_of_sessions_that_do_not_begin_are_not_kept(serve):
-    """Metadata of 56 KB with each, which nobody looks at again; the first message never comes."""
+    """Each session has 56 KB of metadata that is no longer needed, and never sends its first message."""
     server = serve()
     basin = raw_http.Account(server.target).create_basin()
     before = server.resident_bytes()

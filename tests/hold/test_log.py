@@ -1,4 +1,4 @@
-"""A log that cannot be written, or that nobody reads, costs its lines and nothing else."""
+"""If log output is blocked or unwritable, the server drops log lines and is otherwise unaffected."""
 
 import contextlib
 import http.client
@@ -21,7 +21,7 @@ QUICK_MS_MAX = 1000
 
 
 class Bad:
-    """Something that a process may have as its stdout or stderr and that takes nothing."""
+    """A stdout or stderr that accepts no writes."""
 
     def __init__(self, kind):
         self.reader = None
@@ -30,7 +30,7 @@ class Bad:
             os.close(reader)
         elif kind == "a full disk":
             self.writer = os.open("/dev/full", os.O_WRONLY)
-        elif kind == "a pipe that nobody reads":
+        elif kind == "an unread pipe":
             self.reader, self.writer = os.pipe()
             os.set_blocking(self.writer, False)
             with contextlib.suppress(BlockingIOError):
@@ -44,12 +44,12 @@ class Bad:
                 os.close(end)
 
 
-KINDS = ["a closed pipe", "a full disk", "a pipe that nobody reads"]
+KINDS = ["a closed pipe", "a full disk", "an unread pipe"]
 
 
 @pytest.fixture
 def serve_into(tmp_path):
-    """A function that starts a server with these as its stdout and stderr."""
+    """A function that starts a server with the given stdout and stderr."""
     servers, bad = [], []
 
     def start(stdout, stderr, *arguments, data="data"):
@@ -95,7 +95,7 @@ def test_a_stdout_that_takes_nothing_does_not_stop_the_start(serve_into, kind):
 
 
 def test_what_was_dropped_is_counted_and_told_once_somebody_reads_again(serve_into):
-    server, ends = serve_into(subprocess.DEVNULL, "a pipe that nobody reads", "--log", "trace")
+    server, ends = serve_into(subprocess.DEVNULL, "an unread pipe", "--log", "trace")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     deadline = time.monotonic() + 30
     connection = http.client.HTTPConnection(*raw_http.host_and_port(server.target), timeout=30)
@@ -104,8 +104,8 @@ def test_what_was_dropped_is_counted_and_told_once_somebody_reads_again(serve_in
         assert time.monotonic() < deadline
         for _ in range(1000):
             raw_http.request_on(connection, "GET", f"/v1{stream.path}/records/tail", headers)
-    # In reading, the pipe has room again.
-    reader, text = ends["a pipe that nobody reads"].reader, b""
+    # Reading frees space in the pipe.
+    reader, text = ends["an unread pipe"].reader, b""
     os.set_blocking(reader, False)
     while b"of this log were dropped" not in text:
         assert time.monotonic() < deadline, text[-2000:]
@@ -149,7 +149,7 @@ def test_the_log_in_json_is_an_object_per_line(tmp_path):
             time.sleep(0.02)
         raw_http.request(server.target, "GET", "/v1/basins")
         assert server.terminate() == 0
-        # A refusal is one, too.
+        # A startup error is also logged as JSON.
         pathlib.Path(tmp_path / "blocked").write_text("no directory")
         command[-1] = str(tmp_path / "blocked")
         refused = subprocess.run([*command, *server.arguments], capture_output=True, timeout=30)

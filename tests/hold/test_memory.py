@@ -1,5 +1,7 @@
-"""What clients make the server keep: each attack stays within the memory of its front, shows on the ledger, and leaves a
-client beside it served."""
+"""Memory exhaustion attacks.
+
+Each attack must stay within the worker's memory budget, appear in the budget's metrics, and leave other clients served.
+"""
 
 import contextlib
 import os
@@ -20,17 +22,17 @@ MIB = 1 << 20
 FRONT_MIB = 64
 CACHE_MIB = 32
 SETTINGS = ("--fronts", "1", "--front-bytes-max", f"{FRONT_MIB}MiB", "--cache-bytes-max", f"{CACHE_MIB}MiB")
-# The ledger may be a little over its limit for a moment; extents under way, connections and requests have their own cost.
+# The budget may be exceeded briefly. Extents in flight, connections and requests use additional memory.
 ALLOWANCE_MIB = FRONT_MIB * 5 // 4 + CACHE_MIB + 48
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "2"))
 P99_MS_MAX = 1500
 TAKES_NOTHING = setting(h2_by_hand.INITIAL_WINDOW_SIZE, 0)
-# Whoever takes nothing from its socket, and has promised to take everything.
+# The largest HTTP/2 window, for a client that permits unlimited data but never reads its socket.
 WINDOW_MAX = (1 << 31) - 1
 
 
 class Ground:
-    """A server with two streams: one is attacked, one is the probe's. Attacks leave their connections in `stack`."""
+    """A server and the stream under attack. Attacks keep their connections open in `stack`."""
 
     def __init__(self, server, stack):
         self.server, self.target, self.stack = server, server.target, stack
@@ -53,7 +55,7 @@ class Ground:
 
 
 def push(client, stream_id, data, seconds=2):
-    """Sends all that the windows take within the time; a server that cuts us ends it."""
+    """Sends as much of `data` as flow control allows within `seconds`. Stops if the server disconnects."""
     deadline = time.monotonic() + seconds
     try:
         while data and time.monotonic() < deadline:
@@ -120,7 +122,7 @@ def sessions_that_take_nothing(ground):
 
 
 def followers_that_take_nothing(ground):
-    """Each holds another batch, which the cache has soon dropped."""
+    """Each reader pins a different batch, which the cache soon evicts."""
     deadline = time.monotonic() + max(HOLD_SECONDS, 4)
     for _ in range(6):
         connection = ground.rude()
@@ -156,7 +158,7 @@ def waits_for_a_lease(ground):
 
 
 def requests_that_stay_open(ground):
-    """Small heads of bodies that do not come: each costs what a request costs."""
+    """Sends small headers without their bodies, so that only the per-request overhead accumulates."""
     headers = {**ground.basin, "content-type": "application/json"}
     for _ in range(40):
         connection = ground.rude(settings=b"")
@@ -166,7 +168,7 @@ def requests_that_stay_open(ground):
 
 
 def small_appends(ground, send, seconds):
-    """Appends of one empty record without an end, and nobody takes an ack."""
+    """Sends appends of one empty record for `seconds`, and never reads the acks."""
     one, deadline = raw_http.frame(raw_http.append_input([b""])), time.monotonic() + seconds
     with contextlib.suppress(OSError):
         while time.monotonic() < deadline and send(one * 5):
@@ -174,7 +176,7 @@ def small_appends(ground, send, seconds):
 
 
 def acks_that_nobody_takes(ground):
-    """Over HTTP/2 as far as the windows of the sessions reach; few at a time, so that each ack is a piece of its own."""
+    """Fills the windows of HTTP/2 sessions, a few appends at a time, so that each ack gets its own buffer."""
     for _ in range(6):
         connection = ground.rude(settings=setting(h2_by_hand.INITIAL_WINDOW_SIZE, WINDOW_MAX))
         connection.socket.settimeout(3)
@@ -245,7 +247,7 @@ def test_memory_is_bounded_counted_and_left_to_others(serve, attack, purpose):
             while attacking.is_alive() or time.monotonic() < deadline:
                 peak = max(peak, server.resident_bytes())
                 if purpose:
-                    # The page is an answer like others: it may be refused for a moment.
+                    # The metrics response also needs memory, so it may be rejected briefly.
                     with contextlib.suppress(AssertionError):
                         held = max(held, ground.held(purpose))
                 time.sleep(0.05)
@@ -253,21 +255,21 @@ def test_memory_is_bounded_counted_and_left_to_others(serve, attack, purpose):
         print(f"{attack.__name__}: grew by {grown:.0f} MiB, held {held / MIB:.1f} MiB, p99 {probe.p99_ms:.0f} ms")
         probe.check(P99_MS_MAX)
         assert grown <= ALLOWANCE_MIB, f"grew by {grown:.0f} MiB"
-        assert peak <= millrace_process.memory_bound(server), f"{peak // MIB} MiB are more than the banner says"
+        assert peak <= millrace_process.memory_bound(server), f"{peak // MIB} MiB exceeds the limit in the banner"
         if purpose:
-            assert held > 0, f"the ledger shows nothing of {purpose}"
+            assert held > 0, f"the memory budget shows no usage for {purpose}"
     give_back(ground)
 
 
 def give_back(ground):
     deadline = time.monotonic() + 20
     while (held := ground.all_held()) > MIB:
-        assert time.monotonic() < deadline, f"{held} bytes are still held with nobody there"
+        assert time.monotonic() < deadline, f"{held} bytes are still held after all clients disconnected"
         time.sleep(0.2)
 
 
 def test_whoever_takes_what_it_asks_for_is_not_cut_beside_those_who_do_not(serve):
-    """The largest holder that stands still goes; a reader that moves stays."""
+    """The server evicts the largest stalled connection, and keeps a reader that makes progress."""
     server = serve(*SETTINGS)
     with contextlib.ExitStack() as stack:
         ground = Ground(server, stack)
@@ -293,7 +295,7 @@ def test_who_stands_still_makes_room_for_a_reader_of_the_same_stream_and_the_log
         sessions_that_take_nothing(ground)
         deadline = time.monotonic() + 20
         while not server.metric("millrace_connections_cut_for_memory_total"):
-            assert time.monotonic() < deadline, "nobody was cut"
+            assert time.monotonic() < deadline, "no connection was evicted"
             with ground.client() as reader, contextlib.suppress(EOFError):
                 path = ground.records + "?seq_num=0&count=12"
                 stream_id = reader.open("GET", path, {**ground.basin, "content-type": "s2s/proto"})

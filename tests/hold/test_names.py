@@ -1,4 +1,4 @@
-"""Basins are bounded in number: one too many is refused by whatever way it is asked for, and nothing that is there is lost."""
+"""Limits on the number of basins and streams apply to every way of creating them, and never remove existing ones."""
 
 import json
 import time
@@ -11,7 +11,7 @@ BASINS_MAX = 3
 
 
 def refused(answer):
-    """S2's answer for a quota; its message says how many there may be and what to do."""
+    """Asserts S2's quota error, with a message that gives the limit and the remedy."""
     assert (answer.status, answer.json()["code"]) == (403, "quota_exhausted"), answer
     message = answer.json()["message"]
     assert f"no more than {BASINS_MAX} basins" in message and "basins-max" in message and "delete" in message, message
@@ -37,7 +37,7 @@ def test_a_stream_too_many_is_refused_and_another_may_take_its_place(serve):
     assert basin.stream("b").send("DELETE").status == 202
     deadline = time.monotonic() + 20
     while basin.stream("c").append("x").status != 200:
-        assert time.monotonic() < deadline, "its place does not come free"
+        assert time.monotonic() < deadline, "deleting a stream did not free its quota"
         time.sleep(0.05)
 
 
@@ -58,13 +58,13 @@ def test_a_basin_too_many_is_refused_by_every_way_to_make_one(serve):
         assert account.send("GET", "/basins/one-too-many").status == 404
 
     all_are_refused()
-    assert account.send("PUT", f"/basins/{kept.name}", {}).status in (200, 204), "what is there may still be configured"
+    assert account.send("PUT", f"/basins/{kept.name}", {}).status in (200, 204), "existing basins stay configurable"
     assert first_form(server, "by-the-first-form").status == 200
     server.kill()
     server.start()
     account.target = server.target
     all_are_refused()
-    # A setting below what is there takes nothing away.
+    # Lowering the limit below the current count removes nothing.
     server.terminate()
     server.arguments = ["--basins-max", "1"]
     server.start()

@@ -1,4 +1,4 @@
-"""Pages of the web against a server that asks for no tokens: what a browser would send for them, over every way in."""
+"""Cross-origin and DNS rebinding attacks from web pages, against every API of a server without authentication."""
 
 import pytest
 
@@ -10,13 +10,13 @@ ROOT = "the-root-token-of-these-origin-tests"
 
 
 def headers_of(server, host=None, origin=None, **more):
-    """`host` and `origin` have the server's port where they say `PORT`."""
+    """Builds request headers. `PORT` in `host` and `origin` is replaced with the server's port."""
     at = lambda text: text.replace("PORT", str(server.port))
     return {**({"host": at(host)} if host else {}), **({"origin": at(origin)} if origin else {}), **more}
 
 
 def ways_in(server, stream, **page):
-    """The answers' statuses to what a page may ask; the first form takes plain text, for which no preflight is needed."""
+    """Returns the status from each HTTP API. The legacy append accepts plain text, which needs no preflight."""
     headers = headers_of(server, **page, **{"s2-basin": stream.basin.name})
     ask = lambda method, path, body=None, **more: raw_http.request(server.target, method, path, {**headers, **more}, body)
     records = f"/v1{stream.path}/records"
@@ -47,7 +47,7 @@ def test_a_page_of_the_web_gets_nothing(opened):
         {"origin": FOREIGN},
         {"origin": "null"},
         {"origin": "http://localhost.evil.example"},
-        # A name of the page's own, made to mean this machine.
+        # DNS rebinding: the page's own host name resolves to this machine.
         {"host": "evil.example:PORT"},
         {"host": "evil.example:PORT", "origin": "http://evil.example:PORT"},
     ]:
@@ -98,7 +98,7 @@ def test_grpc_and_http2_come_through_the_same_door(opened):
 def test_an_origin_of_the_settings_is_served(opened, given):
     server, stream = opened(*given)
     assert set(ways_in(server, stream, origin=FOREIGN)) == {200}
-    # Behind a proxy that keeps the name that the page was called by.
+    # Behind a proxy that preserves the Host header.
     assert set(ways_in(server, stream, host="evil.example", origin=FOREIGN)) == {200}
     answer = raw_http.request(server.target, "GET", "/v1/basins", {"origin": FOREIGN})
     assert answer.headers["access-control-allow-origin"] == FOREIGN

@@ -1,5 +1,7 @@
-"""A document costs no more than what a batch may hold: small bodies that become millions of records, headers or members are
-refused where the limit is passed, and a client beside them does not notice."""
+"""Decompression bombs: small bodies that expand to millions of records, headers or members.
+
+The parser must reject them as soon as a batch limit is exceeded, and other clients must be unaffected.
+"""
 
 import gzip
 import threading
@@ -17,7 +19,7 @@ SECONDS = 2
 CONNECTIONS = 8
 APPEND = "/s2.v1alpha.StreamService/Append"
 
-# JSON bodies of up to 8 MiB, and protobuf of up to 2 MiB, out of some kB.
+# These compress to a few kB, and expand to 8 MiB of JSON or 2 MiB of protobuf at most.
 EMPTY_RECORDS = b'{"records":[' + b"{}," * 2_600_000 + b"{}]}"
 EMPTY_HEADERS = b'{"records":[{"headers":[' + b'["",""],' * 1_000_000 + b'["",""]]}]}'
 NAMED_HEADERS = b'{"records":[{"headers":[' + b'{"name":""},' * 650_000 + b'{}]}]}'
@@ -73,8 +75,8 @@ ATTACKS = {
     "JSON records": rest(None, EMPTY_RECORDS, JSON, "gzip", 422),
     "JSON records, zstd": rest(None, EMPTY_RECORDS, JSON, "zstd", 422),
     "JSON headers": rest(None, EMPTY_HEADERS, JSON, "gzip", 422),
-    "first form": rest("/v1/{}/s", EMPTY_RECORDS, {}, "gzip", 422),
-    "first form, headers": rest("/v1/{}/s", NAMED_HEADERS, {}, "gzip", 422),
+    "legacy append": rest("/v1/{}/s", EMPTY_RECORDS, {}, "gzip", 422),
+    "legacy append, headers": rest("/v1/{}/s", NAMED_HEADERS, {}, "gzip", 422),
     "protobuf records": rest(None, EMPTY_MESSAGES, PROTO, "gzip", 422),
     "protobuf, scattered": rest(None, SCATTERED, PROTO, "gzip", 422),
     "frame of a session": session(EMPTY_MESSAGES),
@@ -102,7 +104,7 @@ def cpu_seconds(pid):
 
 
 def attack(stream, once, seconds, connections=CONNECTIONS):
-    """How often it was done, by so many at once."""
+    """Repeats the attack on parallel connections, and returns the number of repetitions."""
     counts, errors, until = [], [], time.monotonic() + seconds
 
     def run():
@@ -110,7 +112,7 @@ def attack(stream, once, seconds, connections=CONNECTIONS):
             while time.monotonic() < until:
                 once(stream)
                 counts.append(1)
-        except Exception as error:  # noqa: BLE001 - told to the test
+        except Exception as error:  # noqa: BLE001 - asserted below
             errors.append(error)
 
     threads = [threading.Thread(target=run) for _ in range(connections)]
@@ -130,12 +132,12 @@ def test_a_small_body_with_millions_of_parts_is_refused_soon(stream, name):
     before, started = cpu_seconds(stream.server.pid), 6
     for _ in range(started):
         once(stream)
-    # Hundredths of a second are all that the kernel tells; a debug build on a slow machine is allowed for, where it takes 0.08.
+    # The kernel reports CPU time in hundredths of a second. A debug build on a slow machine takes 0.08 s.
     assert (cpu_seconds(stream.server.pid) - before) / started <= 0.15
     assert stream.server.resident_bytes() - peak < 64 << 20
 
 
-@pytest.mark.parametrize("name", ["JSON records", "first form", "protobuf records", "gRPC records"])
+@pytest.mark.parametrize("name", ["JSON records", "legacy append", "protobuf records", "gRPC records"])
 def test_a_client_beside_eight_such_connections_is_served(stream, name):
     beside = stream.basin.create_stream()
     with Probe(beside) as probe:

@@ -1,5 +1,7 @@
-"""A permission counts when the thing is done: what was begun with an access token and is finished after the token's end is not
-done. And a server is never left without anybody who may administer it, or with a root token that nobody should have."""
+"""Authorization is checked when an operation executes, so a request fails if its token expires or is revoked first.
+
+Also checks that a server always keeps an administrator, and never keeps a root token that should be revoked.
+"""
 
 import datetime
 import json
@@ -41,7 +43,7 @@ def soon(seconds):
 
 
 class Begun:
-    """A request over HTTP/1.1 whose body is there but for its last bytes."""
+    """An HTTP/1.1 request whose last two body bytes are withheld until `finish`."""
 
     def __init__(self, server, token, method, path, value, basin):
         body = json.dumps(value).encode()
@@ -59,7 +61,7 @@ class Begun:
 
 
 class BegunCall:
-    """The same over gRPC: the last bytes of the one message are missing, or the first message of a session."""
+    """A gRPC call that withholds the end of its message, or the first message of a session, until `finish`."""
 
     def __init__(self, server, token, path, message, basin, keep=2):
         self.connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
@@ -76,7 +78,7 @@ class BegunCall:
         self.socket.sendall(self.connection.data_to_send())
 
     def finish(self):
-        """The status of the call."""
+        """Sends the withheld bytes and returns the gRPC status."""
         self.connection.send_data(1, self.rest, end_stream=True)
         self.socket.sendall(self.connection.data_to_send())
         answer = raw_grpc.Answer()
@@ -101,7 +103,7 @@ def server(serve):
 
 
 def revoked(server):
-    """A token, and a function that ends it."""
+    """Returns a token and a function that revokes it."""
     def end():
         assert ask(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
     return issue(server, ROOT, "victim"), end
@@ -122,7 +124,7 @@ def test_what_a_token_began_before_its_end_is_not_done_after_it(server, ending):
         name: Begun(server, token, method, path, value, "the-basin")
         for name, method, path, value in [
             ("append", "POST", "/streams/rest/records", record),
-            ("first form", "POST", "/the-basin/first", {"records": [{"body": "bGF0ZQ=="}]}),
+            ("legacy append", "POST", "/the-basin/first", {"records": [{"body": "bGF0ZQ=="}]}),
             ("issue", "POST", "/access-tokens", {"id": "child", "scope": scope}),
             ("create basin", "POST", "/basins", {"basin": "made-too-late"}),
             ("ensure basin", "PUT", "/basins/ensured-too-late", {"config": {}}),
@@ -188,7 +190,7 @@ def test_inputs_of_a_session_that_come_after_the_revocation_are_not_appended(ser
     with raw_http.Session.append(basin.stream("session"), {"authorization": f"Bearer {token}"}) as session:
         session.send_frame(raw_http.append_input([b"in time"]))
         assert session.read_head() == 200 and session.read_ack()["end"]["seq_num"] == 1
-        # All of the next input but its end.
+        # Send the next input except for its last byte.
         frame = raw_http.frame(raw_http.append_input([b"too late"]))
         session.send_chunk(frame[:-1])
         assert ask(server, ROOT, "DELETE", "/access-tokens/victim").status == 204
@@ -199,11 +201,11 @@ def test_inputs_of_a_session_that_come_after_the_revocation_are_not_appended(ser
     assert tail["seq_num"] == 1
 
 
-# ---------------------------------------------------------------- nobody is locked out
+# ---------------------------------------------------------------- lockout protection
 
 
 def said(server, beginning):
-    """What follows on this in what the server has printed last; it may be served before it is printed."""
+    """Returns the rest of the last output line with this prefix. Waits, because serving may start before printing."""
     until = time.monotonic() + 10
     while time.monotonic() < until:
         lines = [line for line in server.log_path.read_text().splitlines() if line.startswith(beginning)]
@@ -229,7 +231,7 @@ def test_the_last_token_that_may_do_everything_stays(serve):
     assert ask(server, root, "POST", "/basins", {"basin": "still-possible"}).status == 201
     issue(server, root, "short", expires_at=soon(1))
     time.sleep(1.1)
-    assert ask(server, manager, "DELETE", "/access-tokens/root").status == 422, "one that has expired helps nobody"
+    assert ask(server, manager, "DELETE", "/access-tokens/root").status == 422, "an expired token must not count"
     second = issue(server, root, "second")
     assert ask(server, manager, "DELETE", "/access-tokens/root").status == 204
     assert ask(server, manager, "DELETE", "/access-tokens/second").status == 422
@@ -246,13 +248,13 @@ def test_recovery_by_a_root_token_of_the_settings_revokes_the_lost_one(serve, tm
     server = serve("--root-token-file", str(tmp_path / "root"))
     assert "was revoked" in said(server, "the root token that was made at an earlier start")
     assert [ask(server, token, "GET", "/basins").status for token in (lost, other, ROOT)] == [401, 200, 200]
-    # With a root token in the settings nobody is locked out.
+    # A configured root token prevents lockout, so the last stored token can be revoked.
     assert ask(server, ROOT, "DELETE", "/access-tokens/other").status == 204
     assert server.terminate() == 0
     server.log_path.unlink()
     server = serve("--auth", "required", "--root-token-out", "-")
-    assert ask(server, lost, "GET", "/basins").status == 401, "it stays revoked"
-    assert ask(server, made_token(server), "POST", "/basins", {"basin": "made-anew"}).status == 201
+    assert ask(server, lost, "GET", "/basins").status == 401, "the token should stay revoked"
+    assert ask(server, made_token(server), "POST", "/basins", {"basin": "created-again"}).status == 201
 
 
 def test_the_file_of_a_root_token_goes_with_it(serve, tmp_path):
@@ -262,7 +264,7 @@ def test_the_file_of_a_root_token_goes_with_it(serve, tmp_path):
     assert ask(server, file.read_text().strip(), "GET", "/basins").status == 200
     assert server.terminate() == 0
     server.start()
-    assert file.exists(), "it is the root token still"
+    assert file.exists(), "the root token is still valid, so its file should remain"
     assert server.terminate() == 0
     (tmp_path / "root").write_text(ROOT + "\n")
     server = serve("--root-token-file", str(tmp_path / "root"))
@@ -288,7 +290,7 @@ def test_a_root_token_that_is_given_but_empty_refuses_the_start(tmp_path, given)
     try:
         assert server.process.wait(20) == 2, server.log_end()
     except subprocess.TimeoutExpired:
-        pytest.fail("it started, open to all")
+        pytest.fail("the server started without authentication")
     finally:
         server.kill()
     assert "given but empty" in server.log_end()

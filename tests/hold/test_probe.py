@@ -1,4 +1,4 @@
-"""The instruments of this part themselves."""
+"""Tests the probe client that the hardening tests use."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""The process as supervisors and operators treat it: signals, settings, what it says and what it leaves behind."""
+"""Process behaviour that supervisors and operators rely on: signals, settings, output and files."""
 
 import os
 import pathlib
@@ -18,7 +18,7 @@ ROOT_TOKEN = "a-root-token-for-the-tests"
 
 
 def run(*arguments, environment=None):
-    """Runs a command that ends by itself."""
+    """Runs a `millrace` command to completion."""
     environment = {**os.environ, **(environment or {})}
     return subprocess.run(
         [millrace_process.binary(), *arguments], capture_output=True, text=True, timeout=60, env=environment
@@ -26,7 +26,7 @@ def run(*arguments, environment=None):
 
 
 def until(server, text, seconds_max=20):
-    """Waits until the log says it."""
+    """Waits until the log contains `text`."""
     deadline = time.monotonic() + seconds_max
     while text not in server.log_end(100_000):
         assert server.process.poll() is None and time.monotonic() < deadline, server.log_end()
@@ -34,7 +34,7 @@ def until(server, text, seconds_max=20):
 
 
 def keep_open(server):
-    """A connection that a drain waits for: a session at the tail of a stream."""
+    """Opens a tailing session, which a drain waits for."""
     stream = raw_http.Account(server.target).create_basin().create_stream()
     session = socket.create_connection(("127.0.0.1", server.port), 10)
     head = f"GET /v1{stream.path}/records?seq_num=0&clamp=true HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n"
@@ -138,7 +138,7 @@ def test_an_address_may_be_written_as_people_do(tmp_path, listen, host):
 
 
 def shown(*arguments, environment=None):
-    """What `--print-config` says of each setting."""
+    """Returns the output of `--print-config` as a dictionary of settings."""
     printed = run("serve", "--print-config", *arguments, environment=environment)
     assert printed.returncode == 0, printed.stderr
     return dict(line.split(" = ", 1) for line in printed.stdout.splitlines() if " = " in line)
@@ -200,7 +200,7 @@ def test_an_unknown_variable_is_warned_of_with_the_nearest_name(tmp_path):
     checked = run("serve", "--check-config", environment=environment)
     assert checked.returncode == 0
     assert "MILLRACE_LISEN" in checked.stderr and "MILLRACE_LISTEN" in checked.stderr
-    # Kubernetes makes these for a service of this name.
+    # Kubernetes sets these variables for a service named millrace.
     assert "MILLRACE_SERVICE_HOST" not in checked.stderr and "MILLRACE_PORT" not in checked.stderr
 
 
@@ -244,7 +244,7 @@ def test_help_shows_defaults_under_headings_and_the_version_its_commit():
         assert re.fullmatch(r"millrace \d+\.\d+\.\d+ \((\w{7,40}|unknown)\)\n", run(flag).stdout)
 
 
-# ---------------------------------------------------------------- starts
+# ---------------------------------------------------------------- startup
 
 
 def test_a_refused_start_leaves_nothing_behind(tmp_path):
@@ -284,7 +284,7 @@ def test_a_made_root_token_goes_to_a_file_that_the_banner_names(serve, tmp_path,
     assert server.terminate() == 0
     path.unlink()
     server.start()
-    assert may_list(server, token) == 200 and not path.exists(), "it is made once"
+    assert may_list(server, token) == 200 and not path.exists(), "the root token should be generated only once"
 
 
 def test_a_made_root_token_is_shown_where_that_is_asked_for(serve):
@@ -349,9 +349,9 @@ def test_a_clock_before_1970_is_told_to_whoever_asks_until_it_is_set(tmp_path):
         answer = raw_http.request(server.target, "GET", "/health", timeout=5)
         assert (answer.status, answer.code) == (500, "other") and "before 1970" in answer.json()["message"]
         wrong.unlink()
-        assert server.healthy(), "it needs no restart"
+        assert server.healthy(), "the server should recover without a restart"
         stream = raw_http.Account(server.target).create_basin().create_stream()
-        # Whoever was served once is served on.
+        # A worker that has served a request keeps serving.
         wrong.touch()
         assert stream.append("kept").status == 200 and stream.tail()["seq_num"] == 1
         assert "before 1970" in server.log_end(1 << 20) and "panicked" not in server.log_end(1 << 20)

@@ -1,4 +1,4 @@
-"""What comes and nobody asks for: it is on the ledger, and memory stays within the front's bound whoever sends it."""
+"""Received data that no handler has consumed counts against the worker's memory budget and stays within it."""
 
 import contextlib
 import threading
@@ -16,7 +16,8 @@ FRONT_BYTES = 64 * MIB
 
 
 def heads_that_wait_for_bodies(stream, connections):
-    """Heads of 56 KB without a token, and no body behind them. Who sends more of them than its part is not listened to."""
+    """Sends 56 KB of headers without a token or a body. The server stops reading a connection that exceeds its share.
+    """
     headers = {"s2-basin": stream.basin.name, "content-type": "application/json", **{f"x-{n}": "y" * 7000 for n in range(8)}}
     for _ in range(8):
         connection = h2_by_hand.Connection(stream.target, timeout=0.5)
@@ -34,13 +35,13 @@ def heads_of_http1_without_end(stream, connections):
 
 
 def windows_that_nobody_reads(stream, connections):
-    """Sessions whose limit lets one batch in: the next one is held, and what follows stays in their windows."""
+    """Opens rate-limited sessions. The second batch waits, and later ones stay in the flow-control window."""
     batch = raw_http.frame(raw_http.append_input([b"k" * 15_000]))
     for _ in range(6):
         connection = h2_by_hand.Connection(stream.target)
         connections.append(connection.socket)
         while connection.read_frame()[0] != WINDOW_UPDATE:
-            pass  # The server's windows count from when they are told.
+            pass  # Wait until the server has announced its window.
         for _ in range(40):
             session = connection.open(
                 "POST", f"/v1{stream.path}/records", {"s2-basin": stream.basin.name, "content-type": "s2s/proto"}, ends=False
@@ -49,7 +50,7 @@ def windows_that_nobody_reads(stream, connections):
 
 
 def crumbs(stream, connections):
-    """Data of one byte to a frame costs more than its bytes."""
+    """Sends one-byte DATA frames, whose overhead exceeds their payload."""
     for _ in range(8):
         connection = h2_by_hand.Connection(stream.target)
         connections.append(connection.socket)
@@ -63,7 +64,7 @@ def crumbs(stream, connections):
 
 
 class Watcher(threading.Thread):
-    """The most that the server held meanwhile, in memory and on its ledger."""
+    """Samples the server's peak resident memory and peak memory budget usage."""
 
     def __init__(self, server):
         super().__init__(daemon=True)
@@ -85,7 +86,7 @@ class Watcher(threading.Thread):
 
 
 def held_bytes(server):
-    """Of any purpose: a head that was read at once is on the ledger as the request that it began."""
+    """Sums all categories, because headers that were read immediately are accounted to their request."""
     return server.metric("millrace_front_buffered_bytes")
 
 
@@ -98,7 +99,7 @@ def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     connections = []
     try:
         with Probe(probed) as probe, Watcher(server) as watcher:
-            with contextlib.suppress(OSError):  # Cut: that is one way to be bounded.
+            with contextlib.suppress(OSError):  # A disconnect also bounds the memory.
                 attack(stream, connections)
             time.sleep(1)
     finally:
@@ -107,10 +108,10 @@ def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     grown = watcher.peak - before
     assert grown < 2 * FRONT_BYTES, f"{grown // MIB} MiB"
     floods = server.metric("millrace_connections_flooding_total")
-    assert watcher.held > MIB or floods > 0, "it is on the ledger, or its sender was cut before it was"
+    assert watcher.held > MIB or floods > 0, "the data must be accounted for, unless its sender was disconnected first"
     probe.check(p99_ms_max=2000)
-    # Who is not listened to is heard to have gone when the pause of a second is over.
+    # The server notices that a paused connection has closed only when the one-second pause ends.
     until = time.monotonic() + 5
     while (left := held_bytes(server)) >= 64 << 10 and time.monotonic() < until:
         time.sleep(0.1)
-    assert left < 64 << 10, f"{left} bytes are still held when all have gone"
+    assert left < 64 << 10, f"{left} bytes are still held after all clients disconnected"

@@ -1,5 +1,6 @@
-"""A shortage of descriptors or of space that a client or a neighbour can cause: some are told to come later, nothing ends,
-and what can still be done is done.
+"""Exhausted file descriptors or disk space, which a client or another process can cause.
+
+Some requests are rejected with a retryable error, but the server keeps running and serves what it can.
 """
 
 import base64
@@ -20,7 +21,7 @@ ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB"]
 
 
 def flood(server, count):
-    """Connections that never say a word."""
+    """Opens up to `count` idle connections."""
     connections = []
     with contextlib.suppress(OSError):
         for _ in range(count):
@@ -57,7 +58,7 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
                 raw_http.request_on(writer, "POST", path, {**headers, "s2-format": "base64"}, record)
         return statuses
 
-    # Segments are used again by then.
+    # Append enough that segments are recycled.
     assert append_and_trim(500) == {200: 500}
     connections = flood(server, 400)
     time.sleep(0.5)
@@ -69,7 +70,7 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
         connection.close()
     deadline = time.monotonic() + 20
     while ask("POST", "/records", {"records": [{"body": "small"}]}).status != 200:
-        assert time.monotonic() < deadline, "it does not go on"
+        assert time.monotonic() < deadline, "appends did not resume"
         time.sleep(0.1)
     assert append_and_trim(100) == {200: 100}
     assert "cannot be written" not in server.log_end()
@@ -78,17 +79,17 @@ def test_silent_connections_up_to_the_limit_do_not_reach_the_log(serve):
 
 @pytest.fixture
 def small_disk(tmp_path):
-    """A file system of 96 MiB, whose free blocks are taken and given back by the test."""
+    """A 96 MiB file system that the test fills and frees."""
     place = tmp_path / "disk"
     place.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", place], capture_output=True).returncode != 0:
-        pytest.skip("nothing can be mounted here")
+        pytest.skip("cannot mount a tmpfs")
     yield place
     subprocess.run(["umount", "-l", place], check=False)
 
 
 def fill(place):
-    """Takes every free block."""
+    """Uses up every free block."""
     with open(place / "filler", "ab", buffering=0) as filler, contextlib.suppress(OSError):
         while True:
             filler.write(bytes(4096))
@@ -153,5 +154,5 @@ def trim_until_room(stream, count):
     assert stream.trim(count - 1).status == 200
     deadline = time.monotonic() + 20
     while stream.append(BODY).status != 200:
-        assert time.monotonic() < deadline, "there is no room though nearly all is trimmed"
+        assert time.monotonic() < deadline, "the log is still full although nearly everything is trimmed"
         time.sleep(0.2)

@@ -54,10 +54,10 @@ def test_too_little_memory_is_refused_and_oversized_settings_are_warned_of(tmp_p
 
 @needs_two_cpus
 @pytest.mark.parametrize(
-    ("driver_name", "fronts", "pinned"), [("inline", 2, ["front-0", "front-1"]), ("threads", 1, ["front-0", "shard-0"])]
+    ("driver_name", "workers", "pinned"), [("inline", 2, ["front-0", "front-1"]), ("threads", 1, ["front-0", "shard-0"])]
 )
-def test_pinning_gives_workers_and_shards_a_cpu_each_and_leaves_helpers_free(tmp_path, driver_name, fronts, pinned):
-    arguments = [*SMALL_SEGMENTS, "--pin-threads", "--fronts", str(fronts), "--shards", "1"]
+def test_pinning_gives_workers_and_shards_a_cpu_each_and_leaves_helpers_free(tmp_path, driver_name, workers, pinned):
+    arguments = [*SMALL_SEGMENTS, "--pin-threads", "--fronts", str(workers), "--shards", "1"]
     with Millrace(tmp_path / "data", driver_name, arguments) as server:
 
         def restricted():

@@ -56,11 +56,11 @@ def test_beside_slow_appends_a_session_catches_up_at_the_rate_and_then_follows(t
                         found += [record["seq_num"] for record in records]
                     assert stream.append("new").status == 200
         assert found == list(range(21))
-        assert time.monotonic() - started_at > 2, "20 MB take more than 4 s at that rate"
+        assert time.monotonic() - started_at > 2, "20 MB should take more than 4 s at this rate"
 
 
 def catch_up_speed(data, driver, arguments):
-    """Returns the speed of catch-up in MiB/s, beside five appends per second."""
+    """Returns the catch-up throughput in MiB/s while another stream gets five appends per second."""
     report = data.with_suffix(".json")
     with Millrace(data, driver, arguments) as server:
         with appending(raw_http.Account(server.target).create_basin().create_stream(), 0.2):

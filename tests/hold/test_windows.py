@@ -1,4 +1,4 @@
-"""What clients may send ahead: streams that are not read take nothing from the others of their connection."""
+"""HTTP/2 flow control: a stream that the server does not read must not block others on the same connection."""
 
 import time
 
@@ -22,7 +22,7 @@ def batch(kind, stream):
 
 
 def hold_back(client, kind, streams):
-    """Sends batches on a session of each stream until the windows take nothing more."""
+    """Opens an append session for each stream and sends batches until the flow-control windows are exhausted."""
     left = []
     for stream in streams:
         headers = {"s2-basin": stream.basin.name, **(S2S if kind == "s2s" else GRPC)}
@@ -63,7 +63,7 @@ def test_sessions_that_a_limit_holds_back_hold_back_nothing_else(serve, limit, k
 
 
 def test_a_body_that_nobody_reads_is_bounded_by_the_window_of_its_stream(serve):
-    """A session whose acks are not taken reads nothing more: what the client sends stops, too."""
+    """A throttled session stops reading its body, so flow control must also stop the client."""
     server = serve("--stream-limits=appends-per-second=1", "--front-bytes-max=64MiB")
     stream = raw_http.Account(server.target).create_basin().create_stream()
     with Client(server.target) as client:

@@ -1,4 +1,4 @@
-// What a browser does: fetch with CORS, server-sent events by hand, resume with Last-Event-ID.
+// Tests the features that browsers use: fetch with CORS, server-sent events, and resuming with Last-Event-ID.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -9,9 +9,9 @@ const text = (...bodies) => AppendInput.create(bodies.map((body) => AppendRecord
 
 /** Opens an event stream; yields `{event, id, data}`. */
 async function* events({ basinName, name }, query, headers = {}) {
-  const leave = new AbortController();
+  const controller = new AbortController();
   const url = `${target}/v1/streams/${encodeURIComponent(name)}/records?${new URLSearchParams(query)}`;
-  const response = await fetch(url, { headers: { "s2-basin": basinName, accept: "text/event-stream", ...headers }, signal: leave.signal });
+  const response = await fetch(url, { headers: { "s2-basin": basinName, accept: "text/event-stream", ...headers }, signal: controller.signal });
   assert.equal(response.status, 200);
   assert.match(response.headers.get("content-type"), /^text\/event-stream/);
   let pending = "";
@@ -25,44 +25,44 @@ async function* events({ basinName, name }, query, headers = {}) {
     }
     assert.equal(pending, "", "the body ends inside an event");
   } finally {
-    leave.abort();
+    controller.abort();
   }
 }
 
 async function all(iterable) {
-  const found = [];
-  for await (const item of iterable) found.push(item);
-  return found;
+  const items = [];
+  for await (const item of iterable) items.push(item);
+  return items;
 }
 
-const bodies = (found) => found.filter((e) => e.event === "batch").flatMap((e) => JSON.parse(e.data).records.map((r) => r.body));
+const bodies = (items) => items.filter((e) => e.event === "batch").flatMap((e) => JSON.parse(e.data).records.map((r) => r.body));
 
 test("a bounded event stream has ids and ends with [DONE]", async () => {
-  const made = await newStream();
-  await made.stream.append(text("a", "b", "c"));
-  const found = await all(events(made, { seq_num: 0, count: 2 }));
-  assert.deepEqual(bodies(found), ["a", "b"]);
-  assert.equal(found.filter((e) => e.event === "batch").at(-1).id, "1,2,18");
-  assert.deepEqual(found.at(-1), { data: "[DONE]" });
+  const fixture = await newStream();
+  await fixture.stream.append(text("a", "b", "c"));
+  const items = await all(events(fixture, { seq_num: 0, count: 2 }));
+  assert.deepEqual(bodies(items), ["a", "b"]);
+  assert.equal(items.filter((e) => e.event === "batch").at(-1).id, "1,2,18");
+  assert.deepEqual(items.at(-1), { data: "[DONE]" });
 });
 
-test("resume goes on after Last-Event-ID, with the same query", async () => {
-  const made = await newStream();
-  await made.stream.append(text("a", "b", "c", "d"));
-  const found = await all(events(made, { seq_num: 0, count: 3 }, { "last-event-id": "1,2,18" }));
-  assert.deepEqual(bodies(found), ["c"]);
-  assert.equal(found.find((e) => e.event === "batch").id, "2,3,27");
-  assert.deepEqual(await all(events(made, { seq_num: 0, count: 3 }, { "last-event-id": "2,3,27" })), [{ data: "[DONE]" }]);
+test("the same query resumes after Last-Event-ID", async () => {
+  const fixture = await newStream();
+  await fixture.stream.append(text("a", "b", "c", "d"));
+  const items = await all(events(fixture, { seq_num: 0, count: 3 }, { "last-event-id": "1,2,18" }));
+  assert.deepEqual(bodies(items), ["c"]);
+  assert.equal(items.find((e) => e.event === "batch").id, "2,3,27");
+  assert.deepEqual(await all(events(fixture, { seq_num: 0, count: 3 }, { "last-event-id": "2,3,27" })), [{ data: "[DONE]" }]);
 });
 
-test("a follower is pinged at once and sees live records", async () => {
-  const made = await newStream();
+test("a tailing reader gets an immediate ping and then live records", async () => {
+  const fixture = await newStream();
   let pinged = false;
-  for await (const event of events(made, { seq_num: 0 })) {
+  for await (const event of events(fixture, { seq_num: 0 })) {
     if (event.event === "ping" && !pinged) {
       pinged = true;
       assert.equal(JSON.parse(event.data).tail.seq_num, 0);
-      await made.stream.append(text("live"));
+      await fixture.stream.append(text("live"));
     }
     if (event.event === "batch") {
       assert.deepEqual(bodies([event]), ["live"]);
@@ -72,7 +72,7 @@ test("a follower is pinged at once and sees live records", async () => {
   assert.ok(pinged);
 });
 
-test("CORS preflight and answer", async () => {
+test("CORS preflight and response", async () => {
   const preflight = await fetch(`${target}/v1/basins`, {
     method: "OPTIONS",
     headers: {
@@ -85,6 +85,6 @@ test("CORS preflight and answer", async () => {
   assert.match(preflight.headers.get("access-control-allow-origin"), /^(\*|http:\/\/localhost:3000)$/);
   assert.match(preflight.headers.get("access-control-allow-methods"), /\*|POST/);
   assert.match(preflight.headers.get("access-control-allow-headers"), /\*|s2-basin/i);
-  const answer = await fetch(`${target}/v1/basins?limit=1`, { headers: { origin: "http://localhost:3000" } });
-  assert.match(answer.headers.get("access-control-allow-origin"), /^(\*|http:\/\/localhost:3000)$/);
+  const response = await fetch(`${target}/v1/basins?limit=1`, { headers: { origin: "http://localhost:3000" } });
+  assert.match(response.headers.get("access-control-allow-origin"), /^(\*|http:\/\/localhost:3000)$/);
 });

@@ -1,5 +1,5 @@
-// S2's own TypeScript SDK in a page of a real browser, from another origin than the server: CORS, preflights, unary
-// JSON, and the SDK's reading session, which is server-sent events there.
+// Runs S2's TypeScript SDK in a real browser, on a page whose origin differs from the server's. Covers CORS,
+// preflights, unary JSON requests, and read sessions, which use server-sent events in a browser.
 
 import assert from "node:assert/strict";
 import { createServer } from "node:http";
@@ -11,7 +11,7 @@ import { build } from "esbuild";
 import { chromium } from "playwright-core";
 import { target, unique } from "./target.mjs";
 
-// Nothing but loopback: the browser's own errands are switched off.
+// Disable the browser's background requests, so that all traffic stays on loopback.
 const FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
 
 let browser, site, profile, page;
@@ -39,8 +39,8 @@ after(async () => {
   if (profile) await rm(profile, { recursive: true, force: true });
 });
 
-test("a page of another origin creates, appends, reads and follows", async () => {
-  const seen = await page.evaluate(async ([target, basinName]) => {
+test("a cross-origin page creates, appends, reads and follows", async () => {
+  const result = await page.evaluate(async ([target, basinName]) => {
     const { S2, AppendInput, AppendRecord } = await import("/sdk.js");
     const s2 = new S2({ accessToken: "ignored", endpoints: { account: target, basin: target } });
     await s2.basins.create({ basin: basinName });
@@ -59,28 +59,28 @@ test("a page of another origin creates, appends, reads and follows", async () =>
     }
     return { end: ack.end.seqNum, unary: unary.records.map((r) => r.body), followed };
   }, [target, unique("page")]);
-  assert.deepEqual(seen, { end: 2, unary: ["one", "two"], followed: ["one", "two", "three"] });
+  assert.deepEqual(result, { end: 2, unary: ["one", "two"], followed: ["one", "two", "three"] });
 });
 
-test("a page sees typed errors and the headers of answers", async () => {
-  const seen = await page.evaluate(async ([target, basinName]) => {
+test("a page sees typed errors and response headers", async () => {
+  const result = await page.evaluate(async ([target, basinName]) => {
     const headers = { "content-type": "application/json", authorization: "Bearer ignored" };
     const put = () => fetch(`${target}/v1/basins/${basinName}`, { method: "PUT", headers, body: "{}" });
     const [first, second] = [await put(), await put()];
     const missing = await fetch(`${target}/v1/streams/none/records?seq_num=0`, { headers: { ...headers, "s2-basin": basinName } });
     return {
-      provisioned: [first, second].map((answer) => answer.headers.get("s2-provision-result")),
+      provisioned: [first, second].map((response) => response.headers.get("s2-provision-result")),
       missing: [missing.status, (await missing.json()).code],
     };
   }, [target, unique("page")]);
-  assert.deepEqual(seen, { provisioned: ["created", "noop"], missing: [404, "stream_not_found"] });
+  assert.deepEqual(result, { provisioned: ["created", "noop"], missing: [404, "stream_not_found"] });
 });
 
 test("EventSource reads a stream whose basin is in the host", async () => {
   const basinName = unique("page");
   const { port } = new URL(target);
   const host = `http://${basinName}.localhost:${port}`;
-  const seen = await page.evaluate(async ([target, host, basinName]) => {
+  const result = await page.evaluate(async ([target, host, basinName]) => {
     const headers = { "content-type": "application/json" };
     const config = { create_stream_on_append: true };
     await fetch(`${target}/v1/basins`, { method: "POST", headers, body: JSON.stringify({ basin: basinName, config }) });
@@ -93,5 +93,5 @@ test("EventSource reads a stream whose basin is in the host", async () => {
     source.close();
     return data;
   }, [target, host, basinName]);
-  assert.deepEqual(seen, ["0,1,13", "hello"]);
+  assert.deepEqual(result, ["0,1,13", "hello"]);
 });

@@ -1,4 +1,6 @@
-// Appends 0, 1, 2… in one session and prints where each is acknowledged, while tests/cluster kills its node: count.mjs BASIN STREAM COUNT
+// Appends 0, 1, 2, ... in one session and prints each acknowledged sequence number, while a cluster test kills the
+// node.
+// Usage: node count.mjs BASIN STREAM COUNT
 
 import { AppendInput, AppendRecord } from "@s2-dev/streamstore";
 import { client, sleep } from "./target.mjs";

@@ -1,5 +1,5 @@
-// Follows a stream with S2's TypeScript SDK and prints a line per record, until it is killed. For scripts/soak.
-// node follow.mjs TARGET BASIN STREAM TRANSPORT
+// Tails a stream with S2's TypeScript SDK and prints one line per record until it is killed. Used by the soak test.
+// Usage: node follow.mjs TARGET BASIN STREAM TRANSPORT
 
 import { S2 } from "@s2-dev/streamstore";
 

@@ -1,4 +1,4 @@
-// S2's own TypeScript SDK (0.27.0) against the server: unary over HTTP/1.1 (fetch), sessions over h2c or SSE.
+// Tests the server with S2's TypeScript SDK (0.27.0): unary requests over HTTP/1.1 (fetch), sessions over h2c or SSE.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -117,7 +117,7 @@ test("full batches through a session", async () => {
   await stream.close();
 });
 
-test("a producer batches by itself", async () => {
+test("a producer batches automatically", async () => {
   const { stream } = await newStream();
   const producer = new Producer(new BatchTransform({ lingerDurationMillis: 2 }), await stream.appendSession());
   const tickets = [];
@@ -127,7 +127,7 @@ test("a producer batches by itself", async () => {
   await stream.close();
 });
 
-test("a follower catches up", async () => {
+test("a tailing reader catches up", async () => {
   const { stream } = await newStream({ transport: "s2s" });
   await stream.append(batch(["a", "b"]));
   const session = await stream.readSession(from(0));
@@ -187,7 +187,7 @@ test("timestamping modes", async () => {
 
 // ---------------------------------------------------------------- control plane
 
-test("what is missing or taken has its code", async () => {
+test("missing and duplicate resources return their error codes", async () => {
   const { s2, basinName, basin, name } = await newStream();
   await assert.rejects(s2.basins.create({ basin: basinName }), withStatus(409, "resource_already_exists"));
   await assert.rejects(basin.streams.create({ stream: name }), withStatus(409, "resource_already_exists"));
@@ -207,8 +207,8 @@ test("ensure and reconfigure", async () => {
   assert.ok(got.retentionPolicy.infinite);
   const basinConfig = await s2.basins.reconfigure({ basin: basinName, createStreamOnAppend: true });
   assert.ok(basinConfig.createStreamOnAppend && !basinConfig.createStreamOnRead);
-  const made = basin.stream("made-by-append");
-  await made.append(batch(["a"], { streamConfig: { retentionPolicy: { ageSecs: 5 } } }));
+  const autoCreated = basin.stream("made-by-append");
+  await autoCreated.append(batch(["a"], { streamConfig: { retentionPolicy: { ageSecs: 5 } } }));
   assert.deepEqual((await basin.streams.getConfig({ stream: "made-by-append" })).retentionPolicy, { ageSecs: 5 });
 });
 
@@ -223,7 +223,7 @@ test("list in pages", async () => {
   assert.deepEqual((await s2.basins.list({ prefix: basinName })).basins.map((info) => info.name), [basinName]);
 });
 
-test("a deleted stream made again starts from zero", async () => {
+test("a recreated stream starts from zero", async () => {
   const { s2, basinName, basin, name, stream } = await newStream();
   await stream.append(batch(["old", "older"]));
   await basin.streams.delete({ stream: name });

@@ -1,10 +1,10 @@
-// What the Node suites share: the server named by `S2_TARGET`, clients of it, and names nobody else uses.
+// Shared helpers for the Node suites: the server at `S2_TARGET`, clients and unique names.
 
 import { randomUUID } from "node:crypto";
 import { S2 } from "@s2-dev/streamstore";
 
 export const target = (process.env.S2_TARGET ?? "").replace(/\/$/, "");
-if (!target) throw new Error("S2_TARGET names the server, e.g. http://127.0.0.1:8080");
+if (!target) throw new Error("set S2_TARGET to the server's URL, e.g. http://127.0.0.1:8080");
 
 export const unique = (prefix) => `${prefix}-${randomUUID().slice(0, 18)}`;
 
@@ -12,7 +12,7 @@ export function client(options = {}) {
   return new S2({ accessToken: "ignored", endpoints: { account: target, basin: target }, ...options });
 }
 
-/** A basin of its own and an empty stream in it. */
+/** Creates a new basin with one empty stream. */
 export async function newStream({ config, s2 = client(), transport } = {}) {
   const basinName = unique("node");
   await s2.basins.create({ basin: basinName });

@@ -1,9 +1,9 @@
-"""A disk that remembers every write and every flush, in order: what dm-log-writes does, without the device mapper.
+"""A disk that records every write and flush in order, like dm-log-writes but without the device mapper.
 
-A file over FUSE, served from memory by a thread of this process; a loop device over it; a file system on that. The kernel
-hands a write to us when the file system does, and `fsync` when a flush reaches the device.
+A thread of this process serves an in-memory file over FUSE. A loop device is attached to that file, and holds a file
+system. The kernel forwards each write of the file system, and calls `fsync` when a flush reaches the device.
 
-Needs root, /dev/fuse and a loop device; nothing else, and nothing is left behind.
+Needs only root, /dev/fuse and a loop device, and cleans up after itself.
 """
 
 import ctypes
@@ -81,11 +81,11 @@ class Disk:
             try:
                 os.write(self.device, struct.pack("<IiQ", 16 + len(data), -error, unique) + data)
             except OSError:
-                # The kernel no longer waits for it.
+                # The kernel has abandoned the request.
                 pass
 
     def _answer(self, opcode, body):
-        """Bytes, an error number, or None when nobody waits for an answer."""
+        """Handles a FUSE request. Returns the reply bytes, an error number, or None if no reply is expected."""
         if opcode == INIT:
             return struct.pack("<IIIIHHIIHH", 7, 31, 1 << 17, BIG_WRITES | MAX_PAGES, 64, 48, WRITE_BYTES_MAX, 1, WRITE_BYTES_MAX >> 12, 0).ljust(64, b"\0")
         if opcode in (GETATTR, SETATTR):
@@ -115,20 +115,21 @@ class Disk:
 
 
 class PowerCut:
-    """What the disk may hold after the power went at some place of the log: all that was flushed, and of the rest any sectors."""
+    """Builds disk images for a power loss at a log position: all flushed writes, and random sectors of the rest."""
 
     def __init__(self, disk):
         self.log = list(disk.log)
         self.image = bytearray(disk.size)
-        # Writes before this place are in `image`.
+        # Writes before this log position are in `image`.
         self.done = 0
 
     def flushed_before(self, place):
-        """The place behind the last flush before `place`."""
+        """Returns the log position after the last flush before `position`."""
         return next((at + 1 for at in range(place - 1, -1, -1) if self.log[at] is None), 0)
 
     def write_image(self, path, place, rng):
-        """Places must rise from call to call. Returns the count of writes that were in the disk's cache."""
+        """Writes the image for `position`, which must increase between calls. Returns the number of unflushed writes.
+        """
         flushed = self.flushed_before(place)
         for entry in self.log[self.done : flushed]:
             if entry is not None:
@@ -136,7 +137,7 @@ class PowerCut:
                 self.image[offset : offset + len(data)] = data
         self.done = max(self.done, flushed)
         cached = [entry for entry in self.log[flushed:place] if entry is not None]
-        # A file system on the image before may still be about to end (`unmount`): it must not write into this one.
+        # The previous image's file system may still be unmounting, and must not write into the new image.
         pathlib.Path(path).unlink(missing_ok=True)
         with open(path, "wb") as file:
             file.write(self.image)
@@ -172,7 +173,7 @@ class Mounted:
 
 
 def is_possible():
-    """Whether this machine lets us: '' or why not."""
+    """Returns the reason why this machine cannot run the disk, or an empty string if it can."""
     if os.geteuid() != 0:
         return "needs root"
     for path in ("/dev/fuse", "/dev/loop-control"):
@@ -190,7 +191,7 @@ def is_possible():
 
 
 def attach(file):
-    # It looks for a free device and then takes it: somebody else may come between.
+    # losetup finds a free device and then claims it, which races with other processes.
     for _ in range(ATTEMPTS):
         device = run("losetup", "-f", "--show", file, check=False).strip()
         if device:
@@ -200,7 +201,7 @@ def attach(file):
 
 
 def unmount(root):
-    """The kernel may close what a killed process had in an io_uring only after the process is gone: until then `root` is busy."""
+    """Retries, because `root` stays busy until the kernel has closed the io_uring files of a killed process."""
     for _ in range(ATTEMPTS):
         run("umount", root, check=False)
         if not os.path.ismount(root):

@@ -1,16 +1,16 @@
-"""Cuts the power below a real file system, and takes sectors away: what `kill -9` and a disk in memory do not show.
+"""Simulates power loss and bad sectors below a real file system, which `kill -9` and simulated disks cannot test.
 
-A server runs on ext4 on a loop device over a disk that remembers writes and flushes (disk.py), while clients append and
-trim. Then, for places in that log: an image of what had been flushed by then, and of what had not any sectors; it is
-mounted, a server starts on it, and every append acknowledged by then must be there. So a sync that is missing, or comes
-after its acknowledgement, shows. As a control the disk also forgets the last flushes: that must be noticed.
+A server runs on ext4 on a disk that records writes and flushes, while clients append and trim. For random positions in
+that record, the test builds an image with all flushed writes and random sectors of the unflushed ones. A server starts
+on the image and must have every append that was acknowledged by then. This detects a sync that is missing or that
+follows its acknowledgement. As a control, the disk also drops its last flushes, and the test must notice.
 
-Then the same below a follower of a cluster whose third node is down. The leader stays away afterwards: what the other two
-serve, the follower has kept.
+The same is done for a follower in a cluster whose third node is down. The leader stays down afterwards, so everything
+that the other two nodes serve was persisted by the follower.
 
 These tests need root, /dev/fuse and loop devices, and are skipped without them.
 
-The seed fixes places and sectors; what is written there stays the machine's own.
+The seed determines the positions and sectors, but not what the system writes there.
 """
 
 import contextlib
@@ -32,17 +32,17 @@ from millrace_process import Millrace, binary
 
 DISK_BYTES = 160 << 20
 ARGUMENTS = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "112MiB", "--cache-bytes-max", "16MiB"]
-# By the size of their records. All are trimmed, so that segments are used again behind checkpoints.
+# Streams by record size. All are trimmed, so that segments are recycled after checkpoints.
 STREAMS = ["small", "mixed", "churn"]
 EXIT_DAMAGED = 65
 FLUSHES_FORGOTTEN = 10
-# Acknowledged batches of a client that its trims leave.
+# The number of a client's most recent acknowledged batches that its trims retain.
 KEPT_COUNT = 20
 LOAD_SECONDS = 8
 
 
 class Failure(Exception):
-    """A promise of the server is broken."""
+    """The server violated a guarantee."""
 
 
 @pytest.fixture(autouse=True)
@@ -71,19 +71,19 @@ def test_a_follower_keeps_acknowledged_records_after_power_loss(tmp_path, driver
 
 
 class History:
-    """What clients sent and what was acknowledged, each with the place in the disk's log by which it was."""
+    """The batches that clients sent and the acks that they received, with the disk log position of each ack."""
 
     def __init__(self, live):
         self.live = live
         self.ready = 0
         # (stream, batch id) -> bodies
         self.sent = {}
-        # (place, stream, first seq_num, bodies)
+        # (log position, stream, first seq_num, bodies)
         self.acked = []
-        # stream -> (place when it was sent, point)
+        # stream -> (log position when the trim was sent, trim point)
         self.trims = {name: [] for name in STREAMS}
         self.problems = []
-        # Full, or being emptied: it comes again.
+        # Statuses of a log that is full or being cleaned. The client continues.
         self.may_fail = {429, 502}
 
     def place(self):
@@ -102,7 +102,7 @@ def cut_follower(folder, driver, cuts, rng):
     with disk.Disk(folder / "disk", DISK_BYTES) as live:
         live.format_and_mount()
         follower.data, history = live.root / "data", History(live)
-        # The only majority is gone whenever this disk stands still.
+        # The only possible quorum is lost whenever this disk stalls.
         history.may_fail.add(503)
         with cluster:
             cluster.lead_by(leader)
@@ -119,8 +119,8 @@ def cut_follower(folder, driver, cuts, rng):
             follower.spawn()
             behind.spawn()
             cluster.wait([follower, behind])
-            # There are leaders, but they commit nothing until the node that was away has copied their groups. That may take longer than a
-            # request waits.
+            # Leaders cannot commit until the stale node has installed snapshots of their groups, which may take longer
+            # than a request's timeout.
             basin, deadline = raw_http.Basin(follower.target, "power-basin"), time.monotonic() + READY_SECONDS_MAX
             while any(basin.stream(name).send("GET", "/records/tail").status == 502 for name in STREAMS):
                 cluster.look_alive(deadline)
@@ -134,7 +134,7 @@ def cut_follower(folder, driver, cuts, rng):
 
 
 def load(server, history, seconds, rng):
-    """Clients append, and then the server is killed."""
+    """Runs appending clients for `seconds`, then kills the server."""
     live = history.live
     basin = raw_http.Account(server.target).create_basin(name="power-basin")
     for name in STREAMS:
@@ -179,7 +179,7 @@ def client(basin, name, number, history, rng, stop):
                     history.trims[name].append((history.place(), starts[-KEPT_COUNT]))
                     stream.trim(starts[-KEPT_COUNT])
             elif answer.status not in history.may_fail:
-                history.problems.append(f"an append is answered {answer}")
+                history.problems.append(f"an append failed with {answer}")
         except (OSError, EOFError, raw_http.http.client.HTTPException):
             return
 
@@ -192,7 +192,7 @@ def alone(data, driver):
 
 
 def cut_at(folder, cut, place, history, driver, rng, shown=None, serve=alone):
-    """`shown`: where the disk's memory ends, when that is before what it promised."""
+    """Checks recovery after a power loss at `position`. If given, the image ends earlier, at `image_position`."""
     image = folder / "image"
     cached = cut.write_image(image, place if shown is None else shown, rng)
     with disk.Mounted(image, folder / "root") as root, serve(root / "data", driver) as server:
@@ -208,8 +208,8 @@ def cut_at(folder, cut, place, history, driver, rng, shown=None, serve=alone):
             count += 1
             for seq_num, body in enumerate(bodies, start):
                 if seq_num >= trimmed and found[name].get(seq_num, {}).get("body") != body.encode():
-                    raise Failure(f"{name}: {seq_num} was acknowledged at {at} and is not there")
-    return f"{cached} writes were in its cache; all of {count} batches acked by then are there"
+                    raise Failure(f"{name}: {seq_num} was acknowledged at {at} but is missing")
+    return f"{cached} writes were unflushed; all {count} batches acked by then are stored"
 
 
 def read(stream):
@@ -218,7 +218,7 @@ def read(stream):
 
 
 def check_sent(name, found, history):
-    """Every record was sent, and its batch is there whole, unless a trim has cut it."""
+    """Checks that every record was sent by a client, and that its batch is whole unless it was trimmed."""
     first = min(found, default=0)
     batches = {}
     for seq_num, record in found.items():
@@ -227,17 +227,17 @@ def check_sent(name, found, history):
         batch, _, index = record["body"].split(b"|")[0].decode("utf-8", "replace").partition(".")
         bodies = history.sent.get((name, batch))
         if bodies is None or bodies[int(index)].encode() != record["body"]:
-            raise Failure(f"{name}: {seq_num} is nothing that was sent")
+            raise Failure(f"{name}: no client sent record {seq_num}")
         batches.setdefault(batch, []).append(seq_num - int(index))
     for batch, starts in batches.items():
         size = len(history.sent[name, batch])
         whole = len(set(starts)) == 1 and (len(starts) == size or starts[0] < first)
         if not whole:
-            raise Failure(f"{name}: batch {batch} is torn apart: {starts} of {size}")
+            raise Failure(f"{name}: batch {batch} is incomplete: {starts} of {size}")
 
 
 def last_extent(data):
-    """The file and the offset of the last extent of the log."""
+    """Returns the file and offset of the last extent in the log."""
     told = subprocess.run([binary(), "inspect", "--extents", data], capture_output=True, text=True, timeout=60).stdout
     found = segment = None
     for name, offset in re.findall(r"^  ([0-9a-f]{16}\.seg)|extent at offset (\d+): .*, good$", told, re.M):
@@ -247,15 +247,15 @@ def last_extent(data):
 
 
 def lose_a_sector(live, driver):
-    """A read of a sector that recovery needs fails with EIO, as on a disk that has lost it."""
-    # The last extent: a checkpoint may have all before it.
+    """Makes a sector that recovery needs fail with EIO, and expects startup to fail."""
+    # Use the last extent, because a checkpoint may cover all earlier ones.
     path, offset = last_extent(live.root / "data")
     with open(path, "rb") as file:
         file.seek(offset)
         at = live.memory.find(file.read(disk.SECTOR_BYTES))
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     if at < 0:
-        raise Failure(f"what is at {offset} of {path.name} is not on the disk")
+        raise Failure(f"the data at offset {offset} of {path.name} is not on the disk")
     live.lost = range(at, at + disk.SECTOR_BYTES)
     server = Millrace(live.root / "data", driver, ARGUMENTS)
     server.log_path = live.folder / "lost.log"
@@ -270,7 +270,7 @@ def lose_a_sector(live, driver):
 
 
 def forget(folder, cut, history, driver, rng):
-    """The control: the checks above must be able to fail."""
+    """Control experiment: the checks must fail if the disk drops flushes."""
     for _ in range(10):
         place = rng.randrange(max(history.ready, len(cut.log) * 2 // 3), len(cut.log))
         shown = place
@@ -281,4 +281,4 @@ def forget(folder, cut, history, driver, rng):
             cut_at(folder, cut, place, history, driver, rng, shown)
         except (Failure, crash.ledger.Violation) as noticed:
             return f"{noticed}"[:80]
-    raise Failure("no record was missed although the disk forgot flushes")
+    raise Failure("no record was missing although the disk dropped flushes")

@@ -1,4 +1,4 @@
-"""S2's own Python SDK (0.13.0) against the server: HTTP/2 with prior knowledge for every request."""
+"""Tests the server with S2's Python SDK (0.13.0), which uses HTTP/2 with prior knowledge for every request."""
 
 import asyncio
 import time
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.every_driver
 
 @pytest.fixture
 def connect(request, target):
-    """Makes clients, which the conftest closes in the test's own event loop."""
+    """Returns a client factory. A conftest hook closes the clients in the test's event loop."""
     request.node.clients_open = []
 
     def make(**options):

@@ -1,5 +1,7 @@
-"""S2's own Python SDK while the server under it is drained and started again: with its retries off every failure is one that
-says that nothing happened; with its retries on nothing fails."""
+"""Tests S2's Python SDK while the server drains and restarts.
+
+With retries disabled, every failure must indicate that the request had no effect. With retries enabled, nothing fails.
+"""
 
 import asyncio
 import os
@@ -24,7 +26,7 @@ def server(tmp_path):
 
 
 def says_that_nothing_happened(error):
-    """`server_draining`, nobody listens, or a connection that was told to go before the request went out."""
+    """Returns whether the error is `server_draining`, a refused connection, or a GOAWAY that preceded the request."""
     while error is not None:
         if getattr(error, "code", None) == "server_draining" or requires_reconnect(error) or isinstance(error, ConnectError):
             return True
@@ -33,7 +35,9 @@ def says_that_nothing_happened(error):
 
 
 class Load:
-    """Tasks that append, each to a stream of its own, until `enough`. `acked` is by stream."""
+    """Tasks that each append to their own stream until `stopped` is set. `acked` maps stream names to acknowledged
+    bodies.
+    """
 
     def __init__(self, server, basin, retry):
         self.server, self.basin = server, basin
@@ -47,7 +51,7 @@ class Load:
             self.tasks.append(asyncio.create_task(how(self.client.basin(self.basin.name).stream(stream.name))))
 
     async def unary(self, stream):
-        """Each append says where it must be, so that one that is sent twice is done once."""
+        """Appends with `match_seq_num`, so that a retried append is applied only once."""
         acked, tried = self.acked[stream.name], 0
         while not self.enough:
             tried += 1
@@ -78,11 +82,11 @@ class Load:
     async def turned_away(self, error):
         assert says_that_nothing_happened(error), repr(error)
         self.refused += 1
-        # Not a wait for anything: a client that is turned away does not spin.
+        # Back off, so that a rejected client does not spin.
         await asyncio.sleep(0.01)
 
     async def until_all_append(self):
-        """Each of them is acknowledged a few times more."""
+        """Waits until every task has received several more acks."""
         before = {name: len(acked) for name, acked in self.acked.items()}
         deadline = time.monotonic() + 40
         while not all(len(acked) > before[name] + 5 for name, acked in self.acked.items()):
@@ -93,8 +97,11 @@ class Load:
             await asyncio.sleep(0.02)
 
     async def restart_under_load(self):
-        """Once: within a minute of the first, the SDK takes no second advice, and a session that is ended while it waits for
-        an input can lose that input inside the SDK."""
+        """Restarts the server once.
+
+        The SDK ignores a second reconnect advice within a minute of the first. If the server then ends a session that
+        is waiting for an input, the SDK can lose that input.
+        """
         await self.until_all_append()
         assert await asyncio.to_thread(self.server.terminate) == 0
         self.server.spawn()
@@ -131,7 +138,8 @@ async def test_with_retries_off_every_failure_says_that_nothing_happened(server)
 
 
 async def test_with_retries_on_nothing_fails(server):
-    """As many attempts as a restart takes: the default of three is for a server that is back, or another one there, at once."""
+    """Allows enough attempts to outlast a restart. The default of three assumes that a server is available immediately.
+    """
     retry = Retry(max_attempts=1000, min_base_delay=timedelta(milliseconds=10), max_base_delay=timedelta(milliseconds=100))
     load = Load(server, raw_http.Account(server.target).create_basin(), retry)
     try:

@@ -1,4 +1,4 @@
-"""S2's own Python SDK against a server with limits: it waits as it is told, and gets everything in."""
+"""Tests S2's Python SDK against a rate-limited server. The SDK honours the retry delay, and every append succeeds."""
 
 import asyncio
 import time
@@ -21,7 +21,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def client(request, server):
-    # Delays of its own that are far too short: what makes it wait long enough is what the server says.
+    # The SDK's own backoff is far too short, so the tests pass only if it uses the server's retry delay.
     short = timedelta(milliseconds=1)
     retry = Retry(max_attempts=50, min_base_delay=short, max_base_delay=short)
     client = S2("ignored", endpoints=Endpoints(account=server.target, basin=server.target), retry=retry)

@@ -1,4 +1,4 @@
-"""S2's own Python SDK against a server that requires access tokens."""
+"""Tests S2's Python SDK against a server that requires access tokens."""
 
 import pytest
 import s2_sdk

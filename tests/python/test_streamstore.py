@@ -1,7 +1,7 @@
-"""S2's Python client of the gRPC generation (PyPI `streamstore` 5.0.1): TLS, and a host name for each basin.
+"""Tests the server with S2's gRPC-based Python client (PyPI `streamstore` 5.0.1), over TLS with a host name per basin.
 
-It trusts what gRPC trusts, which the environment can only say before the first connection, and it looks up
-`<basin>.b.localhost`: both need this process to itself no less than the server.
+The client uses gRPC's trusted roots, which the environment can set only before the first connection, and it resolves
+`<basin>.b.localhost`. These tests therefore need their own process as well as their own server.
 """
 
 import os
@@ -89,7 +89,7 @@ async def test_what_was_never_set_can_be_read(connect):
         configs.append(await basin.reconfigure_stream("s", StreamConfig(delete_on_empty_min_age=0)))
         for config in configs:
             assert (config.storage_class, config.retention_policy) == (schemas.StorageClass.EXPRESS, 604_800)
-        # What was read may be written as it is.
+        # A configuration that was read can be written back unchanged.
         assert await basin.reconfigure_stream("s", configs[1]) == configs[1]
 
 

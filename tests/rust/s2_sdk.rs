@@ -1,4 +1,4 @@
-//! S2's own Rust SDK (0.35.3) against the server named by `S2_TARGET`: everything on HTTP/2 with prior knowledge.
+//! Runs S2's Rust SDK (0.35.3) against the server at `S2_TARGET`, over HTTP/2 with prior knowledge.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -70,7 +70,7 @@ async fn bodies(stream: &S2Stream) -> Vec<String> {
 fn code(error: RequestError) -> String {
     match error {
         RequestError::Server(ServerError { code, .. }) => code,
-        other => panic!("not an answer of the server: {other}"),
+        other => panic!("not a server error: {other}"),
     }
 }
 
@@ -350,7 +350,7 @@ async fn a_deleted_stream_made_again_starts_from_zero() {
     let mut attempts = 0;
     while basin.create_stream(CreateStreamInput::new(name.clone())).await.is_err() {
         attempts += 1;
-        assert!(attempts < 350, "the name stays taken");
+        assert!(attempts < 350, "the name of the deleted stream was never released");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(basin.stream(name).append(batch(&["new"])).await.unwrap().start.seq_num, 0);

@@ -1,5 +1,5 @@
-//! S2's Rust SDK of the gRPC generation (crate `streamstore` 0.20.0) against the server named by `S2_TARGET`, in clear text:
-//! its feature `connector` lets it connect without TLS.
+//! Runs S2's older gRPC SDK for Rust (crate `streamstore` 0.20.0) against the server at `S2_TARGET`. Its `connector`
+//! feature allows plaintext connections.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -73,7 +73,7 @@ async fn refusals_are_statuses() {
     let stream = new_stream(&client).await;
     let refused = stream.append(batch(&["x".into()]).with_match_seq_num(9u64)).await.unwrap_err();
     let ClientError::Service(status) = refused else { panic!("{refused:?}") };
-    assert_eq!((status.code() as i32, status.message()), (9, "sequence number mismatch: the next record gets 0"));
+    assert_eq!((status.code() as i32, status.message()), (9, "sequence number mismatch: the next sequence number is 0"));
     let missing = client.get_basin_config("no-such-basin".parse().unwrap()).await.unwrap_err();
     let ClientError::Service(status) = missing else { panic!("{missing:?}") };
     assert_eq!(status.code() as i32, 5);

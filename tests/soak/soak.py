@@ -1,7 +1,7 @@
-"""Idle sessions, for as long as somebody has patience: one client of each kind follows a stream in which nothing happens,
-keeps an append session open in which nothing is sent, and must still be there when something does.
+"""Soak test for idle sessions. Clients of each kind tail an idle stream or hold an idle append session open, and must
+still work when a record finally arrives.
 
-Run by scripts/soak. Prints a line for each client; the exit status is 0 when all of them held.
+Run it with scripts/soak. Prints one line per client, and exits with status 0 if all of them pass.
 """
 
 import argparse
@@ -18,15 +18,15 @@ import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
 from s2_sdk import S2, AppendInput, Endpoints, Record, SeqNum  # noqa: E402
 
-# From the append of a record until every follower has it.
+# Time limit from the append of a record until every tailing reader has received it.
 ARRIVES_SECONDS_MAX = 10
-# Heartbeats come at most so far apart; clients give up after 20 s.
+# The longest permitted interval between heartbeats. Clients time out after 20 s.
 HEARTBEAT_SECONDS_MAX = 20
 BODY = "after the silence"
 
 
 class Silence:
-    """How long nothing came, at most."""
+    """Tracks the longest interval between frames."""
 
     def __init__(self):
         self.last = time.monotonic()
@@ -47,7 +47,7 @@ async def python_follower(target, basin, name, _):
 
 
 async def python_appender(target, basin, name, quiet_seconds):
-    """Appends at both ends of the silence, in one session. It has a stream of its own."""
+    """Appends to its own stream before and after the idle period, in one session."""
     async with S2("ignored", endpoints=Endpoints(account=target, basin=target)) as s2:
         async with s2.basin(basin).stream(name).append_session() as session:
             first = await (await session.submit(AppendInput(records=[Record(body=b"first")])))
@@ -97,14 +97,14 @@ def node_follower(transport):
 
 async def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--minutes", type=float, default=30, help="how long nothing happens (30)")
+    options.add_argument("--minutes", type=float, default=30, help="idle time in minutes (default: 30)")
     quiet_seconds = 60 * options.parse_args().minutes
     followers = {
         "python SDK, s2s over HTTP/2": python_follower,
         "TypeScript SDK, s2s over HTTP/2": node_follower("s2s"),
         "TypeScript SDK, server-sent events": node_follower("fetch"),
         "curl, server-sent events over HTTP/1.1": curl_follower,
-        "by hand, s2s over HTTP/1.1": lambda *args: asyncio.to_thread(raw_follower, *args),
+        "raw client, s2s over HTTP/1.1": lambda *args: asyncio.to_thread(raw_follower, *args),
     }
     with tempfile.TemporaryDirectory(prefix="millrace-soak-") as folder:
         with millrace_process.Millrace(pathlib.Path(folder) / "data") as server:
@@ -131,7 +131,7 @@ async def main():
                     result = task.result()
                 held = result.startswith(BODY)
                 failed += not held
-                print(f"{kind:42}{'held' if held else 'FAILED'}  {result.removeprefix(BODY).lstrip('|')}")
+                print(f"{kind:42}{'ok' if held else 'FAILED'}  {result.removeprefix(BODY).lstrip('|')}")
             print(f"{len(tasks) - failed} passed, {failed} failed, after {quiet_seconds / 60:g} minutes of silence")
             return failed > 0
 

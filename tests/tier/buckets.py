@@ -1,4 +1,4 @@
-"""Object storage on this machine, one provider each: S3 as moto plays it, Azure's own emulator, and Google's XML API by hand; and a storm before one."""
+"""Local object stores: moto for S3, Azurite for Azure, a fake of Google's XML API, and a faulty S3 proxy."""
 
 import base64
 import collections
@@ -34,7 +34,7 @@ def wait_for(what, seconds_max, is_so):
 
 
 class Played:
-    """A provider that a program plays."""
+    """An object store that an external emulator process provides."""
 
     process = None
 
@@ -75,7 +75,7 @@ class S3(Played):
 
 
 class PrivateS3(S3):
-    """Behind TLS: the directory has s3.pem and s3.key, which ca.pem has signed."""
+    """S3 over TLS. `directory` must contain s3.pem and s3.key, signed by ca.pem."""
 
     def __init__(self, port, directory):
         super().__init__(port)
@@ -96,23 +96,23 @@ class PrivateS3(S3):
 
 
 class Storm:
-    """Stands before S3, and makes of some requests what a provider makes of them on a bad day."""
+    """A proxy for S3 that injects the errors, delays and corruption of an unreliable provider."""
 
     def __init__(self, port, s3):
         self.environment = s3.environment | {"AWS_ENDPOINT": f"http://127.0.0.1:{port}"}
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", port), StormHandler)
         self.server.storm, self.server.handle_error = self, lambda *_: None
         self.behind, self.rng = s3.port, random.Random(1)
-        # What all requests get instead, for as long as it is set.
+        # If set, every request gets this fault.
         self.always = None
-        # What the paths of the others have that get any.
+        # Otherwise, only requests whose path contains this text get faults.
         self.about = "chunk"
         self.seen, self.garbled = collections.Counter(), set()
 
     def fault(self, method, path, size):
-        """Each comes early, and then one in eight requests that it is about has any."""
-        faults = {"PUT": ["500", "503", "409", "unheard"], "GET": ["500", "503", "slow", "truncated"]}.get(method, ["503"])
-        # A second answer that is damaged is believed: of each chunk only one page is.
+        """Chooses a fault or None. Each kind occurs early, and then one in eight matching requests gets a fault."""
+        faults = {"PUT": ["500", "503", "409", "no response"], "GET": ["500", "503", "slow", "truncated"]}.get(method, ["503"])
+        # Corrupt only one page per chunk, because the server treats a second corrupt response as real corruption.
         if method == "GET" and size > 300_000 and path not in self.garbled:
             faults.append("garbled")
         new = [fault for fault in faults if not self.seen[method, fault]]
@@ -157,15 +157,15 @@ class StormHandler(Handler):
         time.sleep(1 if fault == "slow" else 0)
         behind = http.client.HTTPConnection("127.0.0.1", storm.behind)
         behind.request(self.command, self.path, body, dict(self.headers))
-        answer = behind.getresponse()
-        body, headers = answer.read(), {name.lower(): value for name, value in answer.getheaders()}
+        response = behind.getresponse()
+        body, headers = response.read(), {name.lower(): value for name, value in response.getheaders()}
         behind.close()
-        self.close_connection = fault in ("unheard", "truncated")
+        self.close_connection = fault in ("no response", "truncated")
         if fault == "garbled":
             body = body[:1000] + bytes(1000) + body[2000:]
-        if fault != "unheard":
+        if fault != "no response":
             kept = {name: headers[name] for name in ("content-length", "content-range", "etag", "last-modified") if name in headers}
-            self.answer(answer.status, body[: len(body) // 2] if fault == "truncated" else body, kept)
+            self.answer(response.status, body[: len(body) // 2] if fault == "truncated" else body, kept)
 
     do_GET = do_PUT = do_POST = do_DELETE = pass_on
 
@@ -197,7 +197,7 @@ class Azure(Played):
 
 
 class Google:
-    """What https://cloud.google.com/storage/docs/xml-api says of creating, reading, listing and deleting objects."""
+    """Implements create, read, list and delete as in https://cloud.google.com/storage/docs/xml-api."""
 
     SCHEME = "gs"
 
@@ -231,7 +231,7 @@ class GoogleHandler(Handler):
             if exists and self.headers["x-goog-if-generation-match"] == "0" and self.server.is_honest:
                 return self.answer(412)
             self.server.objects[self.name()] = (body, time.time())
-        return self.answer(200, headers=about(body))
+        return self.answer(200, headers=version_headers(body))
 
     def do_GET(self):
         if not self.name():
@@ -240,7 +240,7 @@ class GoogleHandler(Handler):
         if found is None:
             return self.answer(404)
         body, written = found
-        headers = {**about(body), "last-modified": email.utils.formatdate(written, usegmt=True)}
+        headers = {**version_headers(body), "last-modified": email.utils.formatdate(written, usegmt=True)}
         if "range" not in self.headers:
             return self.answer(200, body, headers)
         first, last = self.headers["range"].removeprefix("bytes=").split("-")
@@ -254,17 +254,17 @@ class GoogleHandler(Handler):
         self.answer(404 if found is None else 204)
 
     def list(self):
-        """Pages of ten, so that somebody has to turn them."""
+        """Lists ten entries per page, so that clients must paginate."""
         asked = {name: values[0] for name, values in urllib.parse.parse_qs(urllib.parse.urlsplit(self.path).query).items()}
         prefix, delimiter = asked.get("prefix", ""), asked.get("delimiter")
-        behind = asked.get("continuation-token", asked.get("start-after", ""))
+        start_after = asked.get("continuation-token", asked.get("start-after", ""))
         with self.server.lock:
             objects = sorted((name, body, written) for name, (body, written) in self.server.objects.items())
         parts = []
         for name, body, written in objects:
             end = name.find(delimiter, len(prefix)) if delimiter else -1
             shown = name if end < 0 else name[: end + 1]
-            if not name.startswith(prefix) or shown <= behind or (parts and parts[-1][0] == shown):
+            if not name.startswith(prefix) or shown <= start_after or (parts and parts[-1][0] == shown):
                 continue
             if end < 0:
                 at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(written))
@@ -276,5 +276,5 @@ class GoogleHandler(Handler):
         self.answer(200, f"<ListBucketResult>{more}{page}</ListBucketResult>".encode(), {"content-type": "application/xml"})
 
 
-def about(body):
+def version_headers(body):
     return {"etag": f'"{hashlib.md5(body).hexdigest()}"', "x-goog-generation": 1}

@@ -1,4 +1,7 @@
-"""moto's server, with one object created at a time. By itself it looks whether a name is taken and writes later: of 400 starts one was refused for that."""
+"""Runs moto's server with PUT requests serialised.
+
+Without the lock, moto's conditional PUT checks and writes in separate steps. That race failed one of 400 server starts.
+"""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""Standard and Express on real servers: shards whose log is in buckets, which go from node to node."""
+"""The Standard and Express storage classes on real servers: shards that log to buckets and move between nodes."""
 
 import concurrent.futures
 import http.client
@@ -41,14 +41,14 @@ def names(basin, query=""):
 
 
 def metric(server, name, shard):
-    """0 where this node does not have the shard."""
+    """Returns a shard's metric, or 0 if this node does not own the shard."""
     start = f'millrace_shard_{name}{{shard="{shard}"}} '
     page = raw_http.request(server.target, "GET", "/metrics").body.decode()
     return sum(float(line.removeprefix(start)) for line in page.splitlines() if line.startswith(start))
 
 
 def bodies(stream):
-    """All of them. A class that is being taken over is waited for."""
+    """Returns all record bodies, waiting if the shard is being taken over."""
     found, deadline = [], time.monotonic() + 60
     while (answer := stream.read(seq_num=len(found))).status != 416:
         assert answer.status == 200 or (answer.status == 502 and time.monotonic() < deadline), answer
@@ -57,7 +57,7 @@ def bodies(stream):
 
 
 class Writers:
-    """Append to one stream through these nodes, each record once, and remember what they were told."""
+    """Appends unique records to one stream through the given nodes, and records each outcome."""
 
     def __init__(self, stream, nodes):
         self.acknowledged, self.refused, self.errors, self.is_over = [], set(), [], threading.Event()
@@ -103,7 +103,7 @@ class Writers:
 
 @pytest.mark.parametrize("storage_class", CLASSES)
 def test_a_class_needs_no_log_on_any_disk(server, tmp_path, storage_class):
-    assert not (tmp_path / "bucket" / "journal").exists(), "a class that nobody uses has nothing"
+    assert not (tmp_path / "bucket" / "journal").exists(), "an unused class should have no journal"
     stream, count = basin_of(server, storage_class).create_stream(), 300
     for start in (0, count // 2):
         append(stream, range(start, start + count // 2))
@@ -113,17 +113,17 @@ def test_a_class_needs_no_log_on_any_disk(server, tmp_path, storage_class):
         shutil.rmtree(tmp_path / "data" / f"{storage_class}.tmp")
         stream = again(stream, server.start())
     check(stream, 0, count)
-    assert metric(server, "tier_reads_total", storage_class) > 0, "its log holds less than that"
+    assert metric(server, "tier_reads_total", storage_class) > 0, "the records exceed the log, so some must come from the tier"
     end = int(time.time()) + 30
     for of in (stream.basin.name, f"{stream.basin.name}/{stream.name}"):
         stored = stream.basin.send("GET", f"/metrics/{of}?set=storage&start={end - 3600}&end={end}")
         assert stored.status == 200 and max(value for _, value in stored.json()["values"][0]["gauge"]["values"]) > 250_000_000, stored
-    # A journal has what the log has, and no more.
+    # The journal holds no more than the log does.
     in_journal = lambda: sum(path.stat().st_size for path in tmp_path.glob(f"{'zone-0' if storage_class == 'express' else 'bucket'}/journal/*/*"))
     assert in_journal() < 16 * (16 << 20)
     assert stream.basin.send("DELETE", f"/basins/{stream.basin.name}").status == 202
-    wait_for("its basin takes it along", 30, lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0)
-    wait_for("the basin is gone", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
+    wait_for("the streams are deleted with their basin", 30, lambda: metric(server, "streams", storage_class) == metric(server, "streams", 0) == 0)
+    wait_for("the basin is deleted", 30, lambda: stream.basin.send("GET", f"/basins/{stream.basin.name}").status == 404)
 
 
 def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server):
@@ -131,7 +131,7 @@ def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server)
     classes = ["native", *CLASSES] * 3
     with concurrent.futures.ThreadPoolExecutor(len(classes)) as pool:
         for round_ in range(6):
-            # A native stream has it sooner.
+            # A native stream would usually win the race, so it takes part in only some rounds.
             wanted = [each for each in classes if each != "native" or round_ % 3 == 1]
             create = lambda each: basin.send("POST", "/streams", {"stream": "s", "config": {"storage_class": each}})
             answers = list(pool.map(create, wanted))
@@ -144,7 +144,7 @@ def test_a_name_is_one_streams_whatever_the_classes_of_those_who_want_it(server)
             assert changed.status == 422 and "copy the records" in changed.json()["message"], changed
             assert stream.send("DELETE").status == 202
             assert stream.append("late").status in (404, 409)
-            wait_for("it is gone", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False))
+            wait_for("the stream is deleted", 30, lambda: stream.send("GET").status == 404 and names(basin) == ([], False))
 
 
 def test_many_who_append_to_a_new_name_get_one_stream(server):
@@ -158,10 +158,10 @@ def test_streams_that_were_deleted_for_being_empty_leave_no_gap_in_listings_and_
     basin = basin_of(server, "express")
     for n in range(12):
         basin.create_stream({"delete_on_empty": {"min_age_secs": 1}} if n % 4 else {"storage_class": "native" if n else None}, f"s{n:02}")
-    wait_for("they are deleted", 60, lambda: names(basin) == (["s00", "s04", "s08"], False))
+    wait_for("the empty streams are deleted", 60, lambda: names(basin) == (["s00", "s04", "s08"], False))
     assert names(basin, "?limit=2") == (["s00", "s04"], True) and names(basin, "?limit=1&start_after=s00") == (["s04"], True)
     assert basin.create_stream({"storage_class": "native"}, "s01").append("x").status == 200
-    wait_for("nobody has to ask for the others", 90, lambda: metric(server, "streams", 0) == 4)
+    wait_for("the remaining claims are removed without any request", 90, lambda: metric(server, "streams", 0) == 4)
 
 
 def test_a_class_is_not_taken_for_empty_where_its_buckets_are_not(server, tmp_path):
@@ -187,8 +187,8 @@ def test_a_class_whose_journal_is_damaged_or_lost_is_rebuilt_of_what_the_tier_ha
     _, tier, _, zones = buckets(tmp_path)
     stream = basin_of(server, storage_class).create_stream()
     append(stream, range(20))
-    wait_for("the tier has all of it", 30, lambda: metric(server, "tier_bytes_total", storage_class) > 20 * 700_000)
-    # Its catalog follows within seconds.
+    wait_for("the tier has all records", 30, lambda: metric(server, "tier_bytes_total", storage_class) > 20 * 700_000)
+    # The catalog follows within seconds.
     time.sleep(3)
     assert server.terminate() == 0 and tool("verify", tier).returncode == 0
     if storage_class == "express":
@@ -229,7 +229,7 @@ def test_a_storm_before_the_journal_costs_no_record(tmp_path):
                 with Writers(stream, [server] * 3) as writers:
                     writers.go_on()
                     storm.always = "403"
-                    wait_for("it gives up", 60, lambda: writers.refused)
+                    wait_for("appends are rejected", 60, lambda: writers.refused)
                     assert native.append("as ever").status == 200
                     storm.always = None
                     writers.go_on()
@@ -248,7 +248,7 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
 
         def owner():
             owners = lambda: [node for node in cluster.nodes if metric(node, "streams", storage_class) > 0]
-            wait_for("one node has the class", 30, lambda: len(owners()) == 1)
+            wait_for("one node owns the class", 30, lambda: len(owners()) == 1)
             return (owners() or [owner()])[0]
 
         with Writers(stream, cluster.nodes * 2) as writers:
@@ -269,10 +269,10 @@ def test_a_class_goes_from_node_to_node_and_the_one_before_says_nothing_more(tmp
                 cluster.wait()
         for node in cluster.nodes:
             writers.prove(again(stream, node))
-        # Sessions find it through another node. They would end if it went home just now.
+        # Sessions reach the shard through another node. Pin the shard first, because a move would end them.
         cluster.lead_by(cluster.nodes[0])
         node = cluster.nodes[1]
-        wait_for("it stays", 30, lambda: owner() is cluster.nodes[0] and again(stream, node).send("GET").status == 200)
+        wait_for("the shard settles on the first node", 30, lambda: owner() is cluster.nodes[0] and again(stream, node).send("GET").status == 200)
         with raw_http.Session.read(again(stream, node), tail_offset=0) as reader, raw_http.Session.append(again(stream, node)) as writer:
             reader.read_head(), writer.read_head()
             writer.send_frame(raw_http.append_input([raw_http.Encoded(raw_http.append_record(b"last"))]))
@@ -291,23 +291,23 @@ def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tm
         old = basin.create_stream(name="old")
         with Writers(old, cluster.nodes) as writers:
             for number, node in enumerate(cluster.nodes):
-                assert not list(tmp_path.glob("bucket/journal/standard-*")), "not before all nodes have them"
+                assert not list(tmp_path.glob("bucket/journal/standard-*")), "new shards must wait until all nodes are configured for them"
                 assert node.terminate() == 0
                 node.arguments += more
                 node.spawn()
                 cluster.wait()
                 writers.go_on()
                 for n in range(4 if number < 2 else 0):
-                    wait_for("it is created", 30, lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201))
+                    wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/early-{number}-{n}").status in (200, 201))
         writers.prove(old)
         all_names = [f"s{n:02}" for n in range(40)]
         for name in all_names:
-            wait_for("it is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
+            wait_for("the stream is created", 30, lambda: basin.send("PUT", f"/streams/{name}").status in (200, 201))
         is_spread = lambda: all(sum(map(bool, line)) == 1 for line in [*counts(), *zip(*counts())])
-        wait_for("each node has one", 60, is_spread)
+        wait_for("each node owns one shard", 60, is_spread)
         assert sum(map(sum, counts())) == 49 and names(basin, "?prefix=s") == (all_names, False)
 
-        # Each stream is found through each node, also when the owner of its shard is lost.
+        # Every stream is reachable through every node, even after the owner of its shard is lost.
         lost = cluster.nodes[counts()[2].index(max(counts()[2]))]
         left = [node for node in cluster.nodes if node is not lost]
         for name in all_names:
@@ -320,8 +320,8 @@ def test_a_class_gets_a_shard_on_each_node_while_it_is_written_and_keeps_them(tm
         assert lowered.returncode == 2 and "say --class-shards 3" in lowered.stderr, lowered
         lost.spawn()
         cluster.wait()
-        wait_for("each node has one again", 60, is_spread)
+        wait_for("each node owns one shard again", 60, is_spread)
         assert basin.send("DELETE", f"/basins/{basin.name}").status == 202
-        wait_for("the basin is gone", 60, lambda: basin.send("GET", f"/basins/{basin.name}").status == 404)
-        wait_for("it has taken all along", 30, lambda: sum(map(sum, counts())) == 0)
+        wait_for("the basin is deleted", 60, lambda: basin.send("GET", f"/basins/{basin.name}").status == 404)
+        wait_for("all streams are deleted", 30, lambda: sum(map(sum, counts())) == 0)
         assert not any("does not know" in node.log_end() for node in cluster.nodes)

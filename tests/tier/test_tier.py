@@ -1,4 +1,7 @@
-"""Real servers with a tier: a directory, and S3 as moto plays it. More is written than the logs hold, disks are lost, buckets are away."""
+"""Tiered storage on real servers, with a directory or an emulated object store as the tier.
+
+The tests write more than the logs can hold, lose disks and make buckets unavailable.
+"""
 
 import base64
 import concurrent.futures
@@ -23,7 +26,7 @@ DRIVER = os.environ.get("MILLRACE_DRIVER", "auto")
 LOG_MIB = 128
 SEGMENT_BYTES = 16 << 20
 SMALL = ["--shards", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
-# Most of it does not get smaller in the tier.
+# Most of each record is incompressible.
 RANDOM_BYTES = 700_000
 BLOCK = random.Random(1).randbytes(RANDOM_BYTES) + bytes(range(256)) * 766
 PROTOBUF = {"content-type": "application/protobuf", "accept": "application/protobuf"}
@@ -34,7 +37,7 @@ def body_of(number):
 
 
 def append(stream, numbers, seconds_max=60):
-    """A record of nearly 1 MiB for each number; returns what was said to appends that were refused. Each is tried until it is taken."""
+    """Appends a record of nearly 1 MiB for each number, with retries. Returns the messages of the rejections."""
     refused, deadline = [], time.monotonic() + seconds_max
     headers = {"s2-basin": stream.basin.name, **PROTOBUF}
     connection = http.client.HTTPConnection(*raw_http.host_and_port(stream.basin.target), timeout=30)
@@ -53,7 +56,7 @@ def append(stream, numbers, seconds_max=60):
 
 
 def check(stream, start, end):
-    """All records from `start` to `end` are there, as they were written, however it is read."""
+    """Checks that the records from `start` to `end` are readable and unchanged."""
     seq_num, deadline = start, time.monotonic() + 60
     while seq_num < end:
         answer = stream.read(headers={"s2-format": "base64"}, seq_num=seq_num, count=min(1000, end - seq_num))
@@ -71,8 +74,11 @@ def objects(bucket):
 
 
 def is_whole(server, bucket, groups_count=1 + 8):
-    """Whether all segments that were left are in the tier, and a catalog of each group. On a node of a cluster the last of them may have something of a
-    group that another one leads, and stores with what comes next."""
+    """Returns whether the tier has every sealed segment and a catalog of each group.
+
+    On a cluster node, the last sealed segment may still hold entries of a group that another node leads. That node
+    uploads them later.
+    """
     catalogs = {path.parent for path in (bucket / "catalog").rglob("*-*")}
     waiting_max = 0 if groups_count == 1 + 8 else SEGMENT_BYTES
     return len(catalogs) == groups_count and server.metric("millrace_shard_tier_waiting_bytes") <= waiting_max
@@ -83,7 +89,7 @@ def stream_of(server, name="s"):
 
 
 def again(stream, server):
-    """The same stream, of a server that may listen elsewhere by now."""
+    """Returns a client for the same stream on `server`, whose address may have changed."""
     return raw_http.Basin(server.target, stream.basin.name).stream(stream.name)
 
 
@@ -115,9 +121,9 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
         server.start()
         stream = again(stream, server)
         check(stream, 0, count)
-        wait_for("all is in the tier", 30, lambda: is_whole(server, tmp_path / "bucket"))
-        wait_for("nothing would be lost", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
-        # What is in the newest segment goes there within a second.
+        wait_for("everything is uploaded", 30, lambda: is_whole(server, tmp_path / "bucket"))
+        wait_for("the upload lag is zero", 30, lambda: server.metric("millrace_shard_tier_lag_seconds") == 0)
+        # Records in the active segment are uploaded within a second.
         time.sleep(2.5)
         server.kill()
 
@@ -126,21 +132,21 @@ def test_a_stream_outgrows_its_disk_and_outlives_it(tmp_path):
         without.start()
 
     shutil.rmtree(tmp_path / "data")
-    assert "--force" in restore(bucket, tmp_path / "data").stderr, "somebody may still use it"
+    assert "--force" in restore(bucket, tmp_path / "data").stderr, "the tier may still be in use"
     made = restore(bucket, tmp_path / "data", "--force", "--streams")
     assert made.returncode == 0, made.stderr
-    assert restore(bucket, tmp_path / "data", "--force").returncode != 0, "what is there is not overwritten"
+    assert restore(bucket, tmp_path / "data", "--force").returncode != 0, "an existing directory must not be overwritten"
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         stream = again(stream, server)
         tail = stream.tail()["seq_num"]
-        assert tail == count, f"all had reached the tier: {made.stdout}"
+        assert tail == count, f"every record had reached the tier: {made.stdout}"
         check(stream, 0, tail)
         append(stream, range(tail, tail + 20))
         check(stream, tail - 5, tail + 20)
 
 
 def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
-    """As docs/tier.md says."""
+    """Follows the procedures in docs/guides/tiered-storage.md."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
     with_tier = lambda place, log: Millrace(tmp_path / "data", DRIVER, [*log, "--tier", f"file:{place}", "--tier-flush-secs", "1"])
     roomy = [*SMALL[:-1], "1GiB"]
@@ -157,7 +163,7 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
         check(stream, 0, count)
         append(kept, range(3))
         assert stream.trim(count).status == 200
-        wait_for("the log to need it no more", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
+        wait_for("no live record is only in the tier", 60, lambda: server.metric("millrace_shard_tier_only_bytes") == 0)
         assert server.terminate() == 0
     shutil.rmtree(second)
     with Millrace(tmp_path / "data", DRIVER, roomy) as server:
@@ -171,11 +177,11 @@ def test_objects_of_deleted_streams_go(tmp_path):
         dead, live = stream_of(server), stream_of(server)
         append(dead, range(LOG_MIB))
         append(live, range(20))
-        wait_for("objects", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0 and objects(tmp_path / "bucket"))
+        wait_for("chunks are uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0 and objects(tmp_path / "bucket"))
         before = sum(path.stat().st_size for path in objects(tmp_path / "bucket"))
         assert dead.send("DELETE").status in (200, 202)
         held = 60 << 20
-        wait_for("objects to go", 240, lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held)
+        wait_for("the chunks are deleted", 240, lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held)
         assert before > held
         check(live, 0, 20)
 
@@ -198,9 +204,9 @@ def test_s3_that_comes_late_gets_all(tmp_path):
         s3.start()
         append(stream, range(written, 2 * LOG_MIB))
         check(stream, 0, 2 * LOG_MIB)
-        # A copy can be made while the server runs. Started with the tier, it takes that over.
+        # A restore works while the server runs. The restored server takes over the tier when it starts.
         bucket, other = f"s3://{BUCKET}/some/prefix", tmp_path / "other"
-        wait_for("the copy", 60, lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0)
+        wait_for("the restore succeeds", 60, lambda: restore(bucket, other, "--force", environment=s3.environment).returncode == 0)
         heir = Millrace(other, DRIVER, server.arguments)
         heir.environment = s3.environment
         with heir:
@@ -209,9 +215,9 @@ def test_s3_that_comes_late_gets_all(tmp_path):
             assert held > LOG_MIB
             append(inherited, range(held, held + 20))
             check(inherited, 0, held + 20)
-            # The old one goes on until it looks whose the tier is.
+            # The old server continues until its next ownership check.
             more = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
-            wait_for("the old one to notice", 30, lambda: append(stream, [next(more)]) or "belongs to another server" in server.log_end())
+            wait_for("the old server notices the takeover", 30, lambda: append(stream, [next(more)]) or "belongs to another server" in server.log_end())
         server.kill()
         with pytest.raises(RuntimeError, match="belongs to another server"):
             server.start()
@@ -233,11 +239,12 @@ def test_a_storm_costs_no_record_and_no_number(tmp_path):
             server.environment = storm.environment
             with server:
                 stream = stream_of(server)
-                # Credentials that have expired, a bucket that is gone, a provider that hangs up: the server is killed in each, and lives through the rest.
-                for fault, start in (("403", 0), ("404", 20), ("unheard", 40)):
+                # Expired credentials, a missing bucket and dropped responses. The server is killed during each of these
+                # faults, and must survive the random faults that follow.
+                for fault, start in (("403", 0), ("404", 20), ("no response", 40)):
                     storm.always = fault
                     append(stream, range(start, start + 20))
-                    wait_for(f"it tells of {fault}", 60, lambda: "the tier takes nothing" in health())
+                    wait_for(f"the health check reports {fault}", 60, lambda: "the tier takes nothing" in health())
                     server.kill()
                     stream, storm.always = again(stream, server.start()), None
                 append(stream, range(60, count), seconds_max=120)
@@ -254,21 +261,21 @@ def test_a_storm_costs_no_record_and_no_number(tmp_path):
 
 @pytest.mark.parametrize("provider", [S3, Azure, Google])
 def test_of_many_who_come_at_once_one_gets_the_place(tmp_path, provider):
-    """Each start also races four creates of one name, and is refused when two of them win."""
+    """Each start also races four conditional PUTs of one key, and fails if two of them succeed."""
     place = provider(millrace_process.free_port(), tmp_path)
     servers = [Millrace(tmp_path / f"data-{n}", DRIVER, [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/p"]) for n in range(6)]
 
     def start(server):
         server.environment = place.environment
         try:
-            return server.start() and "it runs"
+            return server.start() and "started"
         except RuntimeError as refused:
-            return "it is another's" if "belongs to another server" in str(refused) else str(refused)
+            return "rejected" if "belongs to another server" in str(refused) else str(refused)
 
     place.start()
     try:
         with concurrent.futures.ThreadPoolExecutor(len(servers)) as all_at_once:
-            assert sorted(all_at_once.map(start, servers)) == 5 * ["it is another's"] + ["it runs"]
+            assert sorted(all_at_once.map(start, servers)) == 5 * ["rejected"] + ["started"]
     finally:
         [server.kill() for server in servers if server.process], place.stop()
 
@@ -341,7 +348,7 @@ def test_other_providers_have_what_the_disk_has_not(tmp_path, provider):
             stream = again(stream, server)
             check(stream, 0, count)
             assert server.metric("millrace_shard_tier_reads_total") > 0
-            wait_for("all is in the tier", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0)
+            wait_for("everything is uploaded", 30, lambda: server.metric("millrace_shard_tier_waiting_bytes") == 0)
             time.sleep(2.5)
             server.kill()
         shutil.rmtree(tmp_path / "data")
@@ -385,7 +392,7 @@ def test_what_one_disk_has_damaged_goes_to_the_tier_from_another(tmp_path):
                     place = path.read_bytes().find(body_of(number)[:32])
                     if place >= 0:
                         segment.seek(place + 40_000)
-                        segment.write(b"damaged")
+                        segment.write(b"corrupt")
         append(stream, range(8, 2 * LOG_MIB))
         check(stream, 0, 2 * LOG_MIB)
         assert first.metric("millrace_shard_mended_rows_total") >= 2
@@ -408,7 +415,7 @@ def test_a_new_node_needs_no_more_room_than_the_others(tmp_path):
         assert replaced.returncode == 0, replaced
         cluster.wait()
         append(stream, range(count, count + 20))
-        wait_for("it has all", 60, lambda: cluster.status()["verdict"] == "all is well")
+        wait_for("the new node catches up", 60, lambda: cluster.status()["verdict"] == "all is well")
         second.kill()
         cluster.wait([first, successor])
         check(again(stream, successor), 0, count + 20)
@@ -420,7 +427,7 @@ def test_a_lost_cluster_comes_back_and_gives_no_number_again(tmp_path):
         stream = stream_of(cluster.nodes[0])
         append(stream, range(count))
         groups_count = cluster.status()["groups_count"]
-        wait_for("it is in the tier", 60, lambda: is_whole(cluster.nodes[0], tmp_path / "bucket", groups_count))
+        wait_for("everything is uploaded", 60, lambda: is_whole(cluster.nodes[0], tmp_path / "bucket", groups_count))
         time.sleep(3)
     old, cluster = cluster.nodes[0], Cluster(tmp_path / "again", DRIVER, arguments)
     made = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
@@ -428,25 +435,25 @@ def test_a_lost_cluster_comes_back_and_gives_no_number_again(tmp_path):
     with cluster:
         stream, goes_on = again(stream, cluster.nodes[0]), count + 1000
         assert stream.tail()["seq_num"] == goes_on
-        assert stream.read(seq_num=count + 1).json() == {"records": []}, "what lies between is left out"
+        assert stream.read(seq_num=count + 1).json() == {"records": []}, "the skipped range has no records"
         assert stream.read(seq_num=goes_on).json()["tail"]["seq_num"] == goes_on
         append(stream, range(goes_on, goes_on + 3))
-        wait_for("all have all", 60, lambda: cluster.status()["verdict"] == "all is well")
+        wait_for("all nodes catch up", 60, lambda: cluster.status()["verdict"] == "all is well")
         cluster.nodes[0].kill()
         cluster.wait(cluster.nodes[1:])
         stream = again(stream, cluster.nodes[1])
         check(stream, 0, count)
         check(stream, goes_on, goes_on + 3)
         across = stream.read(seq_num=count - 1).json()["records"]
-        assert [record["seq_num"] for record in across] == [count - 1], "what a batch has is dense"
+        assert [record["seq_num"] for record in across] == [count - 1], "a batch must not span the gap"
         assert stream.read(seq_num=count).json()["records"][0]["seq_num"] == goes_on
-        # What came back has another history: nobody may write to the one before any more.
+        # The restored cluster has a new history, so the old cluster must be fenced.
         with pytest.raises(RuntimeError, match="belongs to another server or cluster"):
             old.start()
 
 
 def acknowledged(stream, is_over, into):
-    """Appends small records until the server is gone; how many were acknowledged comes into `into`."""
+    """Appends small records until the server exits. Stores the acknowledged count in `counts`, by stream name."""
     while not is_over.is_set():
         try:
             answer = stream.append(f"{stream.name} {into.get(stream.name, 0)}", match_seq_num=into.get(stream.name, 0))
@@ -464,7 +471,7 @@ def test_what_buckets_were_waited_for_outlives_all_disks(tmp_path, storage_class
     with Millrace(tmp_path / "data", DRIVER, arguments) as server:
         for life in range(3):
             assert storage_class in raw_http.Account(server.target).send("GET", "/locations").json()[0]["storage_classes"]
-            # All of it is seconds old, its basin too, and none of that has been stored with its segment.
+            # The basin and its streams are seconds old, so no segment upload includes them yet.
             basin = raw_http.Account(server.target).create_basin()
             streams = [basin.create_stream({"storage_class": storage_class}) for _ in range(6)]
             is_over, ends = threading.Event(), {}
@@ -479,7 +486,7 @@ def test_what_buckets_were_waited_for_outlives_all_disks(tmp_path, storage_class
             assert len(ends) == len(streams) and min(ends.values()) > 3, ends
             shutil.rmtree(tmp_path / "data")
             shutil.rmtree(tmp_path / f"zone-{life}")
-            # As if all of that had been ten minutes ago: nobody needs any force.
+            # Backdate all objects by ten minutes, so that the restore needs no `--force`.
             for path in tmp_path.rglob("*"):
                 os.utime(path, (time.time() - 600,) * 2)
             made = restore(bucket, tmp_path / "data", "--from-express", ",".join(zones))
@@ -487,7 +494,7 @@ def test_what_buckets_were_waited_for_outlives_all_disks(tmp_path, storage_class
             server.start()
             for stream in streams:
                 stream, seq_num = again(stream, server), 0
-                assert stream.tail()["seq_num"] >= ends[stream.name], f"life {life}: {made.stdout}"
+                assert stream.tail()["seq_num"] >= ends[stream.name], f"round {life}: {made.stdout}"
                 while seq_num < ends[stream.name]:
                     for record in stream.read(seq_num=seq_num).json()["records"]:
                         assert (record["seq_num"], record["body"]) == (seq_num, f"{stream.name} {seq_num}")
@@ -502,8 +509,8 @@ def test_a_tier_is_looked_into(tmp_path):
     with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
         stream = stream_of(server)
         append(stream, range(40))
-        wait_for("all is in the tier", 30, lambda: is_whole(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1)
-        # The list of all chunks follows within seconds.
+        wait_for("everything is uploaded", 30, lambda: is_whole(server, tmp_path / "bucket") and len(objects(tmp_path / "bucket")) > 1)
+        # The catalog of all chunks follows within seconds.
         time.sleep(3)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         cost = tool("cost", bucket, input=metrics)
@@ -537,14 +544,14 @@ def test_a_tier_is_looked_into(tmp_path):
 
 
 def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
-    """A disk that is not mounted any more, and a wrong name: what is in the log stays there until the tier is back."""
+    """With an unmounted volume or a wrong path, records stay in the log until the tier is back."""
     bucket, count = tmp_path / "bucket", LOG_MIB * 3 // 2
     arguments = lambda place: [*SMALL, "--tier", f"file:{place}", "--tier-flush-secs", "1", "--cache-bytes-max", "16MiB"]
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
         stream = stream_of(server)
         append(stream, range(count))
         check(stream, 0, 1)
-        wait_for("a read of the tier", 10, lambda: server.metric("millrace_shard_tier_reads_total") > 0)
+        wait_for("a read from the tier", 10, lambda: server.metric("millrace_shard_tier_reads_total") > 0)
         # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
         stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
         wait_for("all records are uploaded", 30, lambda: stored_bytes() >= count * RANDOM_BYTES)
@@ -560,7 +567,7 @@ def test_a_place_that_is_not_the_tier_gets_nothing(tmp_path):
         shutil.rmtree(bucket)
         (tmp_path / "not-mounted").rename(bucket)
         check(stream, 0, count + 20)
-        wait_for("all is well", 10, lambda: raw_http.request(server.target, "GET", "/health").body == b"OK")
+        wait_for("the server is healthy", 10, lambda: raw_http.request(server.target, "GET", "/health").body == b"OK")
     with pytest.raises(RuntimeError, match="the right bucket"):
         Millrace(tmp_path / "data", DRIVER, arguments(tmp_path / "another")).start()
     with Millrace(tmp_path / "data", DRIVER, arguments(bucket)) as server:
@@ -580,4 +587,4 @@ def test_what_a_standard_stream_is_answered_for_is_in_the_tier_from_its_first_re
         assert not objects(bucket)
         bucket.rmdir()
         (tmp_path / "not-mounted").rename(bucket)
-        wait_for("it is answered again", 30, lambda: stream.append("third").status == 200)
+        wait_for("appends are acknowledged again", 30, lambda: stream.append("third").status == 200)

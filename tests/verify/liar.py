@@ -1,8 +1,8 @@
-"""A proxy that passes HTTP/1.1 on to a server and, now and then, lies to the client about an append.
+"""An HTTP/1.1 proxy that occasionally injects a consistency violation.
 
-  drop       the append is not passed on; the client gets an ack that looks right
-  duplicate  the append is passed on twice; the client gets the second ack
-  stale      a check-tail is answered with the tail of a second before
+- `drop`: the proxy does not forward an append, but returns a plausible ack.
+- `duplicate`: the proxy forwards an append twice and returns the second ack.
+- `stale`: the proxy responds to a check-tail request with a tail that is at least one second old.
 """
 
 import http.client
@@ -16,7 +16,8 @@ LIES = ["drop", "duplicate", "stale"]
 
 
 class Liar:
-    """Listens on a free port of the loopback until it is closed. Lies from the `after`-th request of its kind on, `times` times."""
+    """Listens on a free loopback port until closed. Injects the fault `times` times, after `after` eligible requests.
+    """
 
     def __init__(self, target, lie, after=30, times=1):
         assert lie in LIES
@@ -42,7 +43,7 @@ class Liar:
 
             def do_any(self):
                 body = self.rfile.read(int(self.headers.get("content-length") or 0))
-                status, headers, body = liar.answer(self.onward, self.command, self.path, dict(self.headers), body)
+                status, headers, body = liar.handle(self.onward, self.command, self.path, dict(self.headers), body)
                 self.send_response_only(status)
                 self.send_header("content-type", headers.get("content-type", "application/json"))
                 self.send_header("content-length", str(len(body)))
@@ -56,7 +57,7 @@ class Liar:
 
         self.server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.server.daemon_threads = True
-        # A connection of either side that breaks is not worth a word.
+        # Ignore broken connections on either side.
         self.server.handle_error = lambda *_: None
         self.target = f"http://127.0.0.1:{self.server.server_address[1]}"
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
@@ -65,7 +66,7 @@ class Liar:
         self.server.shutdown()
         self.server.server_close()
 
-    def answer(self, onward, method, path, headers, body):
+    def handle(self, onward, method, path, headers, body):
         headers = {name: value for name, value in headers.items() if name.lower() != "host"}
 
         def pass_on():
@@ -83,7 +84,7 @@ class Liar:
             return old[-1] if old and self.lies_now() else truth
         if is_append and self.lie in ("drop", "duplicate"):
             fields = raw_http.message(body)
-            # Conditions would make a lie into a refusal.
+            # Skip conditional appends, for which the fault would only cause a rejection.
             if not {2, 3} & set(fields) and self.lies_now():
                 if self.lie == "duplicate":
                     pass_on()

@@ -1,9 +1,10 @@
-"""Runs `millrace verify` against a server that is well, one that is killed meanwhile, and one that lies.
+"""Runs `millrace verify` against a healthy server, a server that crashes, and a proxy that injects inconsistencies.
 
-  a healthy server is consistent: exit status 0, also for the history of a single stream, and the streams are gone afterwards
-  a server killed with `kill -9` and started again, three times, is consistent
-  a proxy that drops an acknowledged append, doubles one, or tells an old tail, is found out: exit status 1 and a counter-example
-  nobody there: exit status 3; settings that make no sense: 2; an interrupt ends a run early and it is checked all the same
+- A healthy server is consistent (exit status 0), even with a single stream, and the streams are deleted afterwards.
+- A server that is killed with `kill -9` and restarted three times is consistent.
+- A dropped append, a duplicated append or a stale tail is detected: exit status 1 and a counterexample.
+- An unreachable server gives exit status 3, and invalid settings give 2.
+- An interrupt ends a run early, and the history is still checked.
 """
 
 import json
@@ -40,7 +41,7 @@ class Verify:
         )
 
     def end(self, status):
-        """Waits, and returns what it printed. The exit status must be `status`."""
+        """Waits for the process, checks that it exits with `status`, and returns its output."""
         try:
             printed, _ = self.process.communicate(timeout=120)
         finally:
@@ -90,12 +91,12 @@ def test_a_killed_server_is_consistent(server, seed):
 
 
 def restart(server):
-    """Starts the server where it was: clients know no other port."""
+    """Restarts the server on the same port, which is the only one that the clients know."""
     server.spawn()
     deadline = time.monotonic() + millrace_process.START_SECONDS_MAX
     while not server.healthy():
         if not server.alive() or time.monotonic() > deadline:
-            raise RuntimeError(f"does not start again:\n{server.log_end()}")
+            raise RuntimeError(f"the server failed to restart:\n{server.log_end()}")
         time.sleep(0.02)
 
 
@@ -116,9 +117,9 @@ def test_an_unreachable_server_and_invalid_settings_have_distinct_exit_statuses(
     Verify(nobody, 1, seed, "--clients", 0).end(2)
 
 
-@pytest.mark.parametrize("lie", full_except_first(liar.LIES))
+@pytest.mark.parametrize("fault", full_except_first(liar.LIES))
 def test_an_injected_inconsistency_is_detected(server, seed, lie):
-    # A slow machine may leave no time to lie: then there is more of it.
+    # On a slow machine, the run may end before the fault is injected. Retry with a longer run.
     for factor in (1, 3, 9):
         with_lies = liar.Liar(server.target, lie)
         try:

@@ -1,4 +1,4 @@
-"""What the wire tests share: every answer that they get from Millrace has to be one that its own OpenAPI document describes."""
+"""Shared fixtures for the API tests. Every response from Millrace must match its OpenAPI document."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Access tokens: who is let in, to do what to which names, for how long; and that no secret is anywhere it must not be."""
+"""Tests access tokens: authentication, permitted operations, scopes and expiry, and that secrets do not leak."""
 
 import datetime
 import json
@@ -36,7 +36,7 @@ ALL_GROUPS = {group: {"read": True, "write": True} for group in OPS}
 
 
 class As(raw_http.Basin):
-    """The basin as the holder of one token sees it."""
+    """A basin client that authenticates with one token."""
 
     def __init__(self, target, name, secret):
         super().__init__(target, name)
@@ -56,7 +56,7 @@ def issue(issuer, token_id=None, **fields):
 
 
 def holder(issuer, token_id=None, **fields):
-    """A new token's holder."""
+    """Issues a token and returns a client that uses it."""
     answer = issue(issuer, token_id, **fields)
     assert answer.status == 201 and set(answer.json()) == {"access_token"}, answer
     return As(issuer.target, issuer.name, answer.json()["access_token"])
@@ -86,7 +86,7 @@ def root(server):
     return root
 
 
-# ---------------------------------------------------------------- who is let in
+# ---------------------------------------------------------------- authentication
 
 
 def test_every_route_wants_a_known_token_and_health_none(server, root):
@@ -99,7 +99,8 @@ def test_every_route_wants_a_known_token_and_health_none(server, root):
         assert raw_http.request(server.target, "GET", path).status == 200
 
 
-# Method, path, body, the operations of which it needs one. The names are of nothing, so that nothing is changed.
+# Each entry is a method, a path, a body, and the operations that permit the request (any one suffices). The names are
+# invalid or do not exist, so the requests change nothing.
 ROUTES = [
     ("GET", "/basins", None, ["list-basins"]),
     ("POST", "/basins", {"basin": "Not-A-Name"}, ["create-basin"]),
@@ -234,7 +235,7 @@ def test_commands_need_their_own_operation_in_unary_appends_and_sessions(root):
         assert (status, body["code"]) == (403, "permission_denied")
     before = root.stream(stream).tail()["seq_num"]
     refused(ours.append_records([{"body": "x"}, raw_http.command("fence", "me")]), 403, "permission_denied", "`fence`")
-    assert root.stream(stream).tail()["seq_num"] == before, "a batch is denied whole"
+    assert root.stream(stream).tail()["seq_num"] == before, "the whole batch must be denied"
 
 
 def test_a_missing_stream_is_created_by_who_may_append_or_read(root):
@@ -312,7 +313,7 @@ def test_nobody_gives_more_than_they_have(root):
     inherits = name()
     holder(ours, inherits, scope=fine)
     infos = root.send("GET", "/access-tokens?prefix=" + inherits).json()["access_tokens"]
-    assert infos[0]["expires_at"] is not None, "it lives no longer than its issuer"
+    assert infos[0]["expires_at"] is not None, "a token must not outlive its issuer"
 
 
 def test_what_makes_no_sense_is_422_and_what_is_malformed_400(root):
@@ -368,7 +369,7 @@ def test_a_prefix_is_added_on_the_way_in_and_taken_off_on_the_way_out(root):
     assert root.stream("app/a").tail()["seq_num"] == 3
 
 
-# ---------------------------------------------------------------- the end of a token
+# ---------------------------------------------------------------- revocation and expiry
 
 
 def open_sessions(stream, headers):
@@ -427,26 +428,27 @@ def test_an_expiry_ends_requests_and_sessions(root):
     refused(ours.send("GET", "/streams"), 401, "authn", "expired")
     for session in (append, read, sse):
         session.socket.close()
-    assert issue(root, token_id, scope={"ops": ["read"]}).status == 201, "an expired token is in nobody's way"
+    assert issue(root, token_id, scope={"ops": ["read"]}).status == 201, "the ID of an expired token can be reused"
 
 
-# ---------------------------------------------------------------- starts
+# ---------------------------------------------------------------- start-up
 
 
-def run(data, *arguments, **environment):
+def make_server(data, *arguments, **environment):
     server = millrace_process.Millrace(data, arguments=arguments)
     server.environment = environment
     return server
 
 
 def printed_token(server):
-    """The secrets that all banners so far have told of; a banner may come a moment after `/health` answers."""
+    """Returns the root tokens from all start-up banners so far. A banner may appear shortly after `/health` responds.
+    """
     deadline = time.monotonic() + 10
     starts = server.starts = getattr(server, "starts", 0) + 1
     while time.monotonic() < deadline:
         lines = [line for line in server.log_end(100_000).splitlines() if line.startswith("export S2_ACCESS_TOKEN=")]
         if len(lines) >= starts:
-            # stdout is no terminal here: the banner names a file.
+            # stdout is not a terminal here, so the banner names a file instead of printing the token.
             files = [line.split("'")[1] for line in lines if "$(cat '" in line]
             return [pathlib.Path(file).read_text().strip() for file in files]
         time.sleep(0.02)
@@ -454,7 +456,7 @@ def printed_token(server):
 
 
 def test_the_first_start_makes_a_root_token_once_and_restarts_keep_tokens(tmp_path):
-    server = run(tmp_path / "data", "--auth", "required")
+    server = make_server(tmp_path / "data", "--auth", "required")
     with server:
         (secret,) = printed_token(server)
         root = As(server.target, "a-basin-of-root", secret)
@@ -465,20 +467,20 @@ def test_the_first_start_makes_a_root_token_once_and_restarts_keep_tokens(tmp_pa
         for stop in (server.terminate, server.kill):
             stop()
             server.start()
-            assert printed_token(server) == [secret], "it is shown once"
+            assert printed_token(server) == [secret], "the token must be shown only once"
             who = lambda holder: As(server.target, root.name, holder.secret).send("GET", "/streams")
             assert who(root).status == who(ours).status == 200
             refused(who(gone), 401, "authn")
         assert listed(As(server.target, root.name, secret).send("GET", "/access-tokens"), "access_tokens", "id")[0] == ["kept", "root"]
         server.kill()
-        # Nothing on the disk or in the log gives a secret away.
+        # No secret may appear in the data directory or the log.
         files = [path for path in tmp_path.rglob("*") if path.is_file()]
         assert len(files) > 2
         for path in files:
             data = path.read_bytes()
             for secret_text in (secret, ours.secret, gone.secret):
                 if path == server.data / "root-token" and secret_text == secret:
-                    assert data == secret_text.encode() + b"\n", "only where it is kept"
+                    assert data == secret_text.encode() + b"\n", "the root token file must contain exactly the token"
                 else:
                     assert secret_text.encode() not in data, path
         inspected = subprocess.run([millrace_process.binary(), "inspect", str(server.data)], capture_output=True, timeout=60)
@@ -487,14 +489,14 @@ def test_the_first_start_makes_a_root_token_once_and_restarts_keep_tokens(tmp_pa
 
 
 def test_a_loopback_server_is_open_and_stays_so_when_tokens_are_issued(tmp_path):
-    with run(tmp_path / "data") as server:
+    with make_server(tmp_path / "data") as server:
         anyone = raw_http.Basin(server.target, "an-open-basin")
         assert anyone.send("POST", "/basins", {"basin": anyone.name}).status == 201
         assert raw_http.request(server.target, "GET", "/v1/basins").status == 200
         ours = holder(As(server.target, anyone.name, "any"), "limited", scope={"ops": ["list-streams"]})
         assert ours.send("GET", "/streams").status == 200
         refused(ours.send("GET", "/basins"), 403, "permission_denied")
-        assert anyone.send("GET", "/basins").status == 200, "nobody has locked himself out"
+        assert anyone.send("GET", "/basins").status == 200, "issuing a token must not lock out anonymous clients"
         assert anyone.send("DELETE", "/access-tokens/limited").status == 204
         refused(ours.send("GET", "/streams"), 401, "authn")
         assert printed_token(server) == []
@@ -502,7 +504,7 @@ def test_a_loopback_server_is_open_and_stays_so_when_tokens_are_issued(tmp_path)
 
 def test_settings_that_would_be_unsafe_are_refused_and_secrets_not_printed(tmp_path):
     def serve(*arguments, **environment):
-        server = run(tmp_path / "data", **environment)
+        server = make_server(tmp_path / "data", **environment)
         return subprocess.run([millrace_process.binary(), "serve", "--data", str(server.data), *arguments],
                               capture_output=True, text=True, timeout=30, env={**__import__("os").environ, **environment})
 
@@ -518,7 +520,7 @@ def test_settings_that_would_be_unsafe_are_refused_and_secrets_not_printed(tmp_p
 
 
 def test_no_secret_is_in_the_log_or_the_metrics(tmp_path):
-    server = run(tmp_path / "data", "--log", "trace", MILLRACE_ROOT_TOKEN=ROOT)
+    server = make_server(tmp_path / "data", "--log", "trace", MILLRACE_ROOT_TOKEN=ROOT)
     with server:
         root = As(server.target, "a-basin-of-root", ROOT)
         assert root.send("POST", "/basins", {"basin": root.name}).status == 201

@@ -51,7 +51,7 @@ def test_the_answer_follows_accept_and_not_the_request(stream):
 
 
 def test_an_all_zero_position_is_still_sent(stream):
-    """The three positions of an ack are always present, `seq_num` 0 is not."""
+    """An ack always contains its three positions, although protobuf omits a `seq_num` of 0."""
     answer = post_proto(stream, append_input([b"x"]), accept="application/protobuf")
     fields = raw_http.message(answer.body)
     assert set(fields) == {1, 2, 3}
@@ -142,7 +142,7 @@ def test_fencing_is_cooperative(stream):
     assert stream.append("a", fencing_token="").status == 200
     assert stream.fence("mine").status == 200
     assert stream.append("b", fencing_token="mine").status == 200
-    assert stream.append("c").status == 200, "no token, no check"
+    assert stream.append("c").status == 200, "an append without a token is not checked"
     answer = stream.append("d", fencing_token="")
     assert answer.status == 412 and answer.json() == {"fencing_token_mismatch": "mine"}
     assert stream.fence("").status == 200
@@ -173,11 +173,11 @@ def test_trim_hides_what_is_below_and_moves_no_tail(stream):
     assert stream.tail()["seq_num"] == 5
     deadline = time.monotonic() + 30
     while (records := stream.read(seq_num=0).json()["records"])[0]["seq_num"] != 3:
-        assert time.monotonic() < deadline, "still there"
+        assert time.monotonic() < deadline, "trimmed records are still visible"
         time.sleep(0.1)
     assert [record["seq_num"] for record in records] == [3, 4]
-    assert stream.trim(1).status == 200, "below the trim point: nothing to do"
-    assert stream.trim(1 << 40).status == 200, "beyond the tail: clamped"
+    assert stream.trim(1).status == 200, "a trim below the trim point is a no-op"
+    assert stream.trim(1 << 40).status == 200, "a trim beyond the tail is clamped"
     assert stream.append("e").json()["start"]["seq_num"] == 7
 
 
@@ -227,7 +227,7 @@ def test_a_future_time_is_capped_unless_uncapped(basin):
     assert timestamps(capped)[0] < future - 5_000_000
     assert timestamps(uncapped) == [future]
     uncapped.append("now")
-    assert timestamps(uncapped)[1] == future, "later records share the last time"
+    assert timestamps(uncapped)[1] == future, "later records reuse the latest timestamp"
 
 
 def test_client_require_refuses_a_batch_with_one_missing_time(basin):

@@ -85,7 +85,7 @@ def test_defaults_come_from_the_basin_at_creation_only(account):
     assert before.send("GET").json()["retention_policy"] == {"age": 77}
     assert after.send("GET").json()["retention_policy"] == {"infinite": {}}
     cleared = before.send("PATCH", "", {"retention_policy": None}).json()
-    assert cleared["retention_policy"] == {"infinite": {}}, "null falls back to the basin's present default"
+    assert cleared["retention_policy"] == {"infinite": {}}, "null falls back to the basin's current default"
 
 
 def test_basin_config_is_whole_after_patch(account):
@@ -137,7 +137,7 @@ def test_pages_are_in_byte_order_and_has_more_is_exact(account):
     assert page(limit=2) == (["B", "a/1"], True)
     assert page(limit=2, start_after="a/1") == (["a/10", "a/2"], True)
     assert page(prefix="a/", limit=3) == (["a/1", "a/10", "a/2"], False)
-    assert page(prefix="a/", start_after="A") == (["a/1", "a/10", "a/2"], False), "before the prefix: from its start"
+    assert page(prefix="a/", start_after="A") == (["a/1", "a/10", "a/2"], False), "a cursor before the prefix lists from the start of the prefix"
     assert page(prefix="a/", start_after="b") == ([], False)
     assert page(prefix="zzz") == ([], False)
 
@@ -167,7 +167,7 @@ def test_a_deleted_stream_made_again_starts_from_zero(account):
     deadline = time.monotonic() + 70
     while (answer := basin.send("POST", "/streams", {"stream": "again"})).status != 201:
         assert (answer.status, answer.code) == (409, "stream_deletion_pending") or answer.code == "resource_already_exists", answer
-        assert time.monotonic() < deadline, "the name stays taken"
+        assert time.monotonic() < deadline, "the name was not released"
         time.sleep(0.2)
     assert stream.tail() == {"seq_num": 0, "timestamp": 0}
     answer = stream.append("new", fencing_token="")
@@ -179,7 +179,7 @@ def test_a_basin_with_streams_can_be_deleted(account):
     stream = basin.create_stream()
     stream.append("x")
     assert account.send("DELETE", "/basins/" + basin.name).status == 202
-    # At once: it is on its way out for everybody, and listed so until it is gone.
+    # The deletion is visible to all clients immediately. Listings show `deleted_at` until it completes.
     answer = account.send("GET", "/basins/" + basin.name)
     assert (answer.status, answer.code) in [(409, "basin_deletion_pending"), (404, "basin_not_found")], answer
     assert all(listed["deleted_at"] for listed in account.send("GET", "/basins?prefix=" + basin.name).json()["basins"])

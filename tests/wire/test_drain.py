@@ -1,8 +1,8 @@
-"""A server that is drained and started again under load, by clients that never try anything twice.
+"""Tests graceful shutdown and restart under load, with clients that never retry.
 
-Each request must end in exactly one way that its client can tell: done, `server_draining`, or no connection at all. What
-was acknowledged is in the stream once and in its place; everything else is not. A reset, an answer cut off, or a session
-that ends without saying why is a violation.
+Each request must have exactly one outcome that the client can identify: success, `server_draining`, or a refused
+connection. Every acknowledged record is in the stream exactly once and in order, and no other record is. A reset, a
+truncated response, or a session that ends without a reason is a violation.
 """
 
 import json
@@ -28,28 +28,28 @@ WINDOW_MAX = 8
 
 
 class Gone(Exception):
-    """Nothing happened, and the server said so: `server_draining`, or nobody listens."""
+    """The request had no effect: the server returned `server_draining` or refused the connection."""
 
 
 def said_no(status, body):
     if status == 503 and json.loads(body)["code"] == "server_draining":
         raise Gone
-    raise AssertionError(f"an answer of neither kind: {status} {body!r}")
+    raise AssertionError(f"expected success or server_draining, got: {status} {body!r}")
 
 
 def connected(make):
-    """A connection made by `make`, unless nobody listens."""
+    """Returns the connection that `connect` opens. Raises `Rejected` if the connection is refused."""
     try:
         return make()
     except ConnectionRefusedError:
         raise Gone from None
 
 
-# ---------------------------------------------------------------- those who append
+# ---------------------------------------------------------------- appenders
 
 
 class Appender(threading.Thread):
-    """Appends to a stream of its own until it is told to stop, and keeps what it was told."""
+    """Appends to its own stream until it is stopped, and records the acknowledged bodies."""
 
     def __init__(self, stream):
         super().__init__(name=f"{type(self).__name__}-{stream.name}", daemon=True)
@@ -64,10 +64,10 @@ class Appender(threading.Thread):
                 except Gone:
                     self.gone += 1
                     self.leave()
-                    # Not a wait for anything: a client that is turned away does not spin.
+                    # Back off, so that a rejected client does not spin.
                     time.sleep(0.005)
             self.leave()
-        except BaseException as error:  # noqa: BLE001: whatever it is, it is what the test is about
+        except BaseException as error:  # noqa: BLE001: any exception is a violation
             self.violation = f"{self.name} after {len(self.acked)} acks: {error!r}"
 
     def body(self):
@@ -75,11 +75,11 @@ class Appender(threading.Thread):
         return f"{self.name}/{self.tried}"
 
     def leave(self):
-        """Gives the connection up."""
+        """Closes the connection."""
 
 
 class UnaryAppender(Appender):
-    """HTTP/1.1, one connection for as long as the server keeps it."""
+    """Appends over HTTP/1.1, reusing one connection for as long as the server keeps it open."""
 
     connection = None
 
@@ -108,7 +108,7 @@ class UnaryAppender(Appender):
 
 
 class H2Appender(Appender):
-    """HTTP/2 with prior knowledge, frames by hand: leaves after a GOAWAY, and has every answer before that."""
+    """Appends with raw HTTP/2 frames. Disconnects after a GOAWAY, once it has received the outstanding response."""
 
     connection = None
 
@@ -129,7 +129,7 @@ class H2Appender(Appender):
             frame(h2_by_hand.HEADERS, 0x4, self.stream_id, self.encoder.encode(head))
             + frame(h2_by_hand.DATA, 0x1, self.stream_id, data)
         )
-        status, text = self.answer()
+        status, text = self.read_response()
         self.stream_id += 2
         if self.told_to_go:
             self.leave()
@@ -137,7 +137,7 @@ class H2Appender(Appender):
             said_no(status, text)
         self.acked.append(body)
 
-    def answer(self):
+    def read_response(self):
         status, text = None, b""
         while True:
             kind, flags, for_stream, payload = self.connection.read_frame()
@@ -148,7 +148,7 @@ class H2Appender(Appender):
             elif kind == h2_by_hand.GOAWAY:
                 self.told_to_go = True
                 last, code = int.from_bytes(payload[:4], "big"), int.from_bytes(payload[4:8], "big")
-                assert code == 0 and last >= self.stream_id, f"GOAWAY {code} at {last} before the answer on {self.stream_id}"
+                assert code == 0 and last >= self.stream_id, f"GOAWAY {code} at {last} before the response on {self.stream_id}"
             elif kind == h2_by_hand.HEADERS:
                 status = int(dict(self.decoder.decode(payload))[":status"])
             elif kind == h2_by_hand.DATA:
@@ -168,7 +168,7 @@ class H2Appender(Appender):
 
 
 class SessionAppender(Appender):
-    """An s2s session with several inputs under way. `heeds` is whether it knows the advice to reconnect."""
+    """Appends in a pipelined s2s session. Follows the advice to reconnect if `follows_advice` is set."""
 
     def __init__(self, stream, heeds):
         super().__init__(stream)
@@ -192,7 +192,7 @@ class SessionAppender(Appender):
                     assert session.read_frame() is None, "a frame after the last ack"
                     return
                 got = session.read_frame()
-                assert got is not None, f"the session ended without a word, {len(waiting)} inputs under way"
+                assert got is not None, f"the session ended without a terminal frame, with {len(waiting)} inputs in flight"
                 flag, payload = got
                 if flag & raw_http.TERMINAL:
                     status, answer = raw_http.terminal(payload)
@@ -201,11 +201,11 @@ class SessionAppender(Appender):
                 advised = advised or (self.heeds and bool(flag & RECONNECT))
 
 
-# ---------------------------------------------------------------- those who read
+# ---------------------------------------------------------------- readers
 
 
 class Reader(Appender):
-    """Follows a stream from where it was. `acked` are the bodies it has seen."""
+    """Tails a stream, resuming after the last received record. `acked` holds the received bodies."""
 
     def see(self, records):
         for record in records:
@@ -215,7 +215,7 @@ class Reader(Appender):
 
 
 class SessionReader(Reader):
-    """An s2s session. `heeds` is whether it knows the advice to reconnect."""
+    """Reads in an s2s session. Follows the advice to reconnect if `follows_advice` is set."""
 
     def __init__(self, stream, heeds):
         super().__init__(stream)
@@ -227,7 +227,7 @@ class SessionReader(Reader):
                 said_no(session.status, session.received_body())
             while not self.enough.is_set():
                 got = session.read_frame()
-                assert got is not None, "the session ended without a word"
+                assert got is not None, "the session ended without a terminal frame"
                 flag, payload = got
                 if flag & raw_http.TERMINAL:
                     status, answer = raw_http.terminal(payload)
@@ -247,7 +247,7 @@ class EventReader(Reader):
             text = b""
             while not self.enough.is_set():
                 chunk = events.read_chunk()
-                assert chunk is not None, "the events ended without a word"
+                assert chunk is not None, "the event stream ended without an error event"
                 text += chunk
                 while b"\n\n" in text:
                     event, text = text.split(b"\n\n", 1)
@@ -287,12 +287,12 @@ def all_bodies(stream):
 def until(what, seconds_max=30):
     deadline = time.monotonic() + seconds_max
     while not what():
-        assert time.monotonic() < deadline, "it did not come to that"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
 def until_all_append(appenders):
-    """Each of them is acknowledged a few times more."""
+    """Waits until every appender has received several more acks."""
     acked = {worker: len(worker.acked) for worker in appenders}
     until(lambda: all(len(worker.acked) > acked[worker] + 5 or worker.violation for worker in appenders))
 
@@ -326,19 +326,19 @@ def test_a_restart_under_load_loses_nothing_and_says_what_it_refuses(server):
     assert [worker.violation for worker in workers if worker.violation] == [], server.log_end()
     for worker in workers:
         assert all_bodies(worker.stream) == worker.acked, worker.name
-        assert worker.gone > 0 or getattr(worker, "heeds", False), f"{worker.name} was never turned away"
+        assert worker.gone > 0 or getattr(worker, "follows_advice", False), f"{worker.name} was never rejected"
 
 
-# ---------------------------------------------------------------- single promises
+# ---------------------------------------------------------------- individual guarantees
 
 
 def draining(server):
-    """The server has been told to stop, and a session keeps it from stopping for a while. Returns that session."""
+    """Starts a drain that an open append session keeps from finishing. Returns the stream and the session."""
     stream = raw_http.Account(server.target).create_basin().create_stream()
     session = Session.append(stream)
     assert session.read_head() == 200
     server.process.send_signal(signal.SIGTERM)
-    # Each front learns it for itself, and a connection is on any of them.
+    # Each worker notices the drain independently, and a connection may reach any worker.
     until(lambda: all(raw_http.request(server.target, "GET", "/health").status == 503 for _ in range(10)))
     return stream, session
 
@@ -365,13 +365,13 @@ def test_an_upload_that_does_not_end_and_a_read_that_waits_are_told(server):
         waiting.send_head("GET", "/v1" + stream.path + "/records?seq_num=0&wait=60", {"s2-basin": basin.name})
         until(lambda: b"millrace_requests_open 3" in raw_http.request(server.target, "GET", "/metrics").body)
         server.process.send_signal(signal.SIGTERM)
-        for told in (waiting, upload):
-            assert told.read_head() == 503 and b"server_draining" in told.received_body()
+        for pending in (waiting, upload):
+            assert pending.read_head() == 503 and b"server_draining" in pending.received_body()
     assert server.process.wait(10) == 0
 
 
 def test_a_request_that_crosses_with_the_end_of_its_connection_is_answered(server):
-    """The connection is idle when the server stops; its client does not look before it sends."""
+    """The connection is idle when the server stops, and the client sends without checking whether it was closed."""
     with raw_http.Conversation(server.target) as kept:
         kept.send_head("GET", "/v1/basins", {})
         assert kept.read_head() == 200
@@ -397,7 +397,7 @@ def test_who_was_connected_when_the_port_closed_is_answered(server):
 
 
 class Newcomer(threading.Thread):
-    """Comes with a new connection for each request, as fast as it can, until nobody listens."""
+    """Opens a new connection for each request, as fast as possible, until the connection is refused."""
 
     def __init__(self, target):
         super().__init__(daemon=True)
@@ -412,7 +412,7 @@ class Newcomer(threading.Thread):
                     self.outcomes.append(status)
                 except ConnectionRefusedError:
                     self.outcomes.append("refused")
-        except BaseException as error:  # noqa: BLE001: whatever it is, it is what the test is about
+        except BaseException as error:  # noqa: BLE001: any exception is a violation
             self.violation = repr(error)
 
 
@@ -448,7 +448,7 @@ def test_the_command_drains_and_waits(server):
 def test_the_command_tells_a_bad_end_and_a_wrong_place(server, tmp_path):
     _, session = draining(server)
     with session:
-        # One that comes sooner is the same signal; this one ends the server at once.
+        # A second signal that arrives sooner counts as a duplicate. After this delay, it stops the server immediately.
         time.sleep(2.1)
         late = run("drain", "--data", server.data, "--wait", "0")
         assert server.process.wait(5) == 1, late

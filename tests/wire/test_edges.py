@@ -1,4 +1,4 @@
-"""The edges of HTTP: HEAD, who the server is, heads that are wrong, bodies where none belong, expectations, deadlines."""
+"""Tests HTTP edge cases: HEAD, server identity, invalid headers, unexpected bodies, `Expect` and deadlines."""
 
 import json
 import socket
@@ -17,19 +17,21 @@ pytestmark = pytest.mark.ours
 
 
 def talk(target, data, timeout=10):
-    """All that the server sends until it closes, or is silent for a second after an answer has begun."""
+    """Sends `data` and returns all bytes received until the server closes, or is idle for 1 s after it starts to
+    respond.
+    """
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as client:
         client.sendall(data)
         received = b""
         while True:
             client.settimeout(1 if received else timeout)
             try:
-                more = client.recv(65536)
+                chunk = client.recv(65536)
             except (TimeoutError, ConnectionError):
                 return received
-            if not more:
+            if not chunk:
                 return received
-            received += more
+            received += chunk
 
 
 def statuses(received):
@@ -73,7 +75,7 @@ def test_the_methods_of_a_route_name_head_where_it_is_answered(account):
     assert account.send("HEAD", "/access-tokens/some-token").status == 405
 
 
-# ---------------------------------------------------------------- who it is, and how it is
+# ---------------------------------------------------------------- identity and health
 
 
 def test_the_root_says_who_this_is(target):
@@ -89,7 +91,7 @@ def test_live_and_ready_stand_beside_health(target):
         assert (answer.status, answer.body) == (200, b"OK"), path
 
 
-# ---------------------------------------------------------------- heads
+# ---------------------------------------------------------------- request headers
 
 
 def test_a_request_has_one_host(target):
@@ -98,7 +100,7 @@ def test_a_request_has_one_host(target):
         received = talk(target, head + hosts + b"connection: close\r\n\r\n")
         assert statuses(received) == [status], (hosts, received)
         assert status == 200 or json.loads(received.split(b"\r\n\r\n", 1)[1])["code"] == "bad_header"
-    assert statuses(talk(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], "HTTP/1.0 had no host"
+    assert statuses(talk(target, b"GET /health HTTP/1.0\r\n\r\n")) != [400], "HTTP/1.0 does not require a Host header"
 
 
 @pytest.mark.parametrize("name, data, status", [
@@ -119,7 +121,7 @@ def test_a_head_that_cannot_be_read_is_answered_with_a_reason(target, name, data
 # ---------------------------------------------------------------- bodies
 
 
-@pytest.mark.parametrize("method, below", [("GET", "/records?seq_num=0"), ("GET", "/records/tail"), ("GET", ""), ("HEAD", ""), ("GET", "/lease")])
+@pytest.mark.parametrize("method, subpath", [("GET", "/records?seq_num=0"), ("GET", "/records/tail"), ("GET", ""), ("HEAD", ""), ("GET", "/lease")])
 def test_a_body_where_none_belongs_is_dropped_and_the_connection_goes_on(stream, method, below):
     stream.append("a")
     host, port = raw_http.host_and_port(stream.target)
@@ -146,7 +148,7 @@ class H2Answer:
 
 
 def ask_h2(target, head, body=None, hold_seconds=0, timeout=15):
-    """One request; its body, if it has one, is sent after `hold_seconds`, or never when those are `None`."""
+    """Sends one HTTP/2 request. The body, if any, is sent after `hold_seconds`, or never if that is `None`."""
     connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
     answer, began = H2Answer(), time.monotonic()
     with socket.create_connection(raw_http.host_and_port(target), timeout=timeout) as sock:
@@ -167,7 +169,7 @@ def ask_h2(target, head, body=None, hold_seconds=0, timeout=15):
                     continue
                 raise
             if not received:
-                raise EOFError("the connection ended before the answer did")
+                raise EOFError("the connection closed before the response was complete")
             for event in connection.receive_data(received):
                 if isinstance(event, h2.events.ResponseReceived):
                     answer.headers = dict(event.headers)
@@ -199,7 +201,7 @@ def test_who_insists_on_a_sign_over_http2_is_told_that_there_is_none(stream):
     assert stream.tail()["seq_num"] == 0
 
 
-# ---------------------------------------------------------------- limits of time
+# ---------------------------------------------------------------- timestamps and deadlines
 
 
 def test_the_largest_timestamp_is_a_bound(stream):

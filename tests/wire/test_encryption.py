@@ -1,4 +1,4 @@
-"""Client-key encryption: what is sealed, what stays clear, and what a missing or wrong key gets."""
+"""Tests encryption with client-supplied keys: which data is encrypted, and the errors for missing or wrong keys."""
 
 import base64
 import os
@@ -29,7 +29,7 @@ def cipher(request):
 
 @pytest.fixture
 def sealed(account, cipher):
-    """A basin with a cipher that creates streams, and a stream in it."""
+    """Returns a stream in a basin that has a cipher and auto-creates streams."""
     basin = account.create_basin(
         {"stream_cipher": cipher, "create_stream_on_append": True, "create_stream_on_read": True}
     )
@@ -122,7 +122,7 @@ def test_a_missing_key_is_told_wherever_a_read_would_begin(sealed, cipher, recor
             assert answer.status == 400 and answer.json() == missing(cipher), (query, accept, answer)
         with Session.read(sealed, count=1, **query) as session:
             assert session.read_head() == 400
-    assert sealed.read(with_key("?"), seq_num=9).status == 400, "what is no key is told first, too"
+    assert sealed.read(with_key("?"), seq_num=9).status == 400, "a malformed key is also reported before the range error"
     assert sealed.read(with_key(), seq_num=9).status == 416
     assert sealed.read(with_key(), tail_offset=0).status == 416
 
@@ -245,7 +245,7 @@ def test_streams_that_an_append_or_read_creates_are_sealed(sealed, cipher):
 
 
 def test_deletion_creation_and_a_changing_basin_never_mix_records(sealed, cipher):
-    """Streams of one name come and go, clear and sealed; each read is whole, or refused for want of a key."""
+    """Recreates one stream repeatedly, with and without a cipher. A read must never return wrong records or a 400."""
     basin, account = sealed.basin, raw_http.Account(sealed.basin.target)
     stream = basin.stream(raw_http.unique("racing"))
     stop, wrong, acks = threading.Event(), [], [0]
@@ -291,7 +291,7 @@ def test_without_a_cipher_the_header_is_ignored_but_for_its_length(stream):
     assert stream.read(with_key("A" * 45), seq_num=0).code == "bad_header"
 
 
-# ---------------------------------------------------------------- what is on the disk and in the log
+# ---------------------------------------------------------------- secrets on disk and in the log
 
 
 @pytest.mark.ours

@@ -1,5 +1,7 @@
-"""Every error code of the API, provoked through a server: its status, its code, its body. What no request can provoke is named
-with the reason. Both together are all codes that the server's own document has, so a new code fails here until it has its row.
+"""Triggers every API error code on a real server and checks its status, code and body.
+
+Codes that no request can trigger are listed with the reason. Together, the two sets must equal the codes in the OpenAPI
+document, so a new code fails this suite until it is added here.
 """
 
 import base64
@@ -20,7 +22,7 @@ from raw_http import Session
 
 pytestmark = pytest.mark.ours
 
-# The pairs are fixed: clients trust a code only beside its own status.
+# These pairs are fixed, because clients trust a code only when it comes with its own status.
 STATUSES = {
     "access_token_not_found": 404, "authn": 401, "bad_frame": 400, "bad_header": 400, "bad_json": 400, "bad_path": 400,
     "bad_proto": 400, "bad_query": 400, "basin_deletion_pending": 409, "basin_not_found": 404, "client_hangup": 499,
@@ -31,12 +33,12 @@ STATUSES = {
 }  # fmt: skip
 
 NOT_PROVOKED = {
-    "other": "sent when the system gives no random bytes, or the meters' thread has ended: nothing that a client can cause",
-    "not_implemented": "never sent: everything of the API is there",
-    "transaction_conflict": "sent when a stream was deleted and created with another cipher between each of several tries of one "
-    "append: a race that no test can win at will",
-    "unavailable": "never sent: nothing that a single node needs is somewhere else",
-    "upstream_timeout": "never sent: there is nothing behind this server that it waits for",
+    "other": "sent when the OS provides no random bytes or the usage thread has exited; a client cannot cause either",
+    "not_implemented": "never sent: the whole API is implemented",
+    "transaction_conflict": "sent when a stream was deleted and recreated with another cipher before every retry of an "
+    "append: a test cannot reproduce this race reliably",
+    "unavailable": "never sent: a single node has no remote dependencies",
+    "upstream_timeout": "never sent: this server has no upstream service",
 }
 
 ROOT = "the-root-token-of-these-tests"
@@ -46,7 +48,7 @@ JSON = {"content-type": "application/json"}
 
 
 def access_token_not_found(account):
-    return account.send("DELETE", "/access-tokens/" + raw_http.unique("nobody"))
+    return account.send("DELETE", "/access-tokens/" + raw_http.unique("missing"))
 
 
 def bad_header(account):
@@ -71,7 +73,7 @@ def bad_query(account):
 
 
 def bad_frame(account):
-    """The status of a session's last frame and its body stand for an answer."""
+    """Converts the status and body of a session's terminal frame into a response."""
     stream = account.create_basin().create_stream()
     answer = stream.send("POST", "/records", None, {"content-type": "s2s/proto"}, b"\x00\x00\x00")
     if answer.status == 200:
@@ -83,7 +85,7 @@ def bad_frame(account):
 
 
 def basin_deletion_pending(account):
-    # A basin with many streams is not gone at once.
+    # Deleting a basin with many streams takes some time.
     basin = account.create_basin({"create_stream_on_append": True})
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
         assert all(a.status == 200 for a in pool.map(lambda n: basin.stream(f"s{n}").append("x"), range(200)))
@@ -120,7 +122,7 @@ def stream_not_found(account):
 
 
 def client_hangup(account):
-    """A client that closes its half of the connection in the middle of a body still gets to hear of it."""
+    """A client that half-closes its connection in the middle of a body still receives the error."""
     host, port = raw_http.host_and_port(account.target)
     with socket.create_connection((host, port), timeout=20) as connection:
         connection.sendall(b"POST /v1/basins HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{")
@@ -146,17 +148,17 @@ def answer_on(connection):
     return raw_http.Answer(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
 
 
-@pytest.mark.parametrize("provoke", PROVOKED_ANYWHERE, ids=lambda provoke: provoke.__name__)
+@pytest.mark.parametrize("trigger", PROVOKED_ANYWHERE, ids=lambda provoke: provoke.__name__)
 def test_a_request_provokes(account, provoke):
     check(provoke.__name__, provoke(account))
 
 
-# ---------------------------------------------------------------- codes that need a server of their own
+# ---------------------------------------------------------------- codes that need a dedicated server
 
 
 @pytest.fixture
 def start(tmp_path):
-    """Starts servers with these settings; they end with the test."""
+    """Yields a function that starts a server with the given settings. The servers are killed after the test."""
     started = []
 
     def start(*arguments, **environment):
@@ -227,7 +229,7 @@ def test_a_full_log_provokes_hot_server_and_a_damaged_one_storage(start):
             break
         answer = stream.append("x" * 1_000_000)
     check("hot_server", answer)
-    assert stream.read(seq_num=0, count=1).status == 200, "reads go on"
+    assert stream.read(seq_num=0, count=1).status == 200, "reads must still succeed"
     first = sorted(pathlib.Path(server.data).rglob("*.seg"))[0]
     with open(first, "r+b") as segment:
         segment.seek(64 << 10)
@@ -237,22 +239,22 @@ def test_a_full_log_provokes_hot_server_and_a_damaged_one_storage(start):
 
 
 def test_a_server_that_stops_answers_server_draining(start):
-    # Each front begins by itself: with one, whoever has heard of it hears it again.
+    # Each worker starts draining independently. With one worker, every request after the first 503 also gets a 503.
     server = start("--fronts", "1")
     account = raw_http.Account(server.target)
     stream = account.create_basin().create_stream()
-    # An open session keeps the server from going at once.
+    # An open session keeps the server from exiting immediately.
     with Session.append(stream) as session:
         assert session.read_head() == 200
         server.begin_to_drain()
         check("server_draining", account.send("GET", "/basins"))
-        assert raw_http.request(server.target, "GET", "/openapi.json").status == 200, "the document is still there"
+        assert raw_http.request(server.target, "GET", "/openapi.json").status == 200, "the document must still be served"
         session.finish_body()
         session.read_rest()
     assert server.process.wait(millrace_process.STOP_SECONDS_MAX) == 0
 
 
-# ---------------------------------------------------------------- the slow one
+# ---------------------------------------------------------------- request timeout
 
 
 @pytest.mark.full
@@ -271,7 +273,7 @@ def test_a_body_that_takes_two_minutes_provokes_request_timeout(target):
         check("request_timeout", raw_http.Answer(response.status, headers, response.read()))
 
 
-# ---------------------------------------------------------------- together they are all
+# ---------------------------------------------------------------- completeness
 
 
 PROVOKED_APART = {

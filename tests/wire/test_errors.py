@@ -1,4 +1,4 @@
-"""The rows of the error table that a client can provoke, each with its status, code and JSON body."""
+"""Tests the status, code and JSON body of the errors that a client can cause."""
 
 import pytest
 

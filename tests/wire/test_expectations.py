@@ -1,5 +1,4 @@
-"""What the suites of S2's clients expect beyond single answers, one test per theme. docs/testing.md says where the other themes
-have their tests."""
+"""Tests behaviour that the suites of S2's clients expect across several requests, with one test per topic."""
 
 import concurrent.futures
 import hashlib
@@ -14,7 +13,7 @@ THREADS = 12
 
 
 def test_concurrent_auto_creation_succeeds_for_one_and_harms_nobody(account):
-    """Go: at least one append succeeds, each other one as well, or it is told 409."""
+    """From the Go suite: at least one append succeeds, and every other append succeeds or gets a 409."""
     basin = account.create_basin({"create_stream_on_append": True, "create_stream_on_read": True})
     together = threading.Barrier(THREADS)
 
@@ -30,11 +29,11 @@ def test_concurrent_auto_creation_succeeds_for_one_and_harms_nobody(account):
     assert all(a.status == 200 or (a.status, a.code) == (409, "transaction_conflict") for a in appended), appended
     assert all(a.status in (200, 416) or a.code == "transaction_conflict" for n, a in enumerate(answers) if n % 3 == 0), answers
     stream = basin.stream("made-by-all")
-    assert stream.tail()["seq_num"] == sum(a.status == 200 for a in appended), "it is one stream, with every append that was acked"
+    assert stream.tail()["seq_num"] == sum(a.status == 200 for a in appended), "a single stream must contain every acked append"
 
 
 def test_a_reader_beside_concurrent_appenders_sees_every_record_once_and_in_order(stream):
-    """Python: what is read while others append has no gap and no disorder."""
+    """From the Python suite: records that are read during concurrent appends have no gaps and are in order."""
     writers, each = 6, 40
 
     def write(writer):
@@ -54,11 +53,11 @@ def test_a_reader_beside_concurrent_appenders_sees_every_record_once_and_in_orde
     for writer, numbers in enumerate(acked):
         mine = [r for r in records if r["body"].startswith(f"{writer}:".encode())]
         assert [r["body"] for r in mine] == [f"{writer}:{n}".encode() for n in range(each)], "each writer's order is kept"
-        assert [r["seq_num"] for r in mine] == numbers.result(), "and is what it was told"
+        assert [r["seq_num"] for r in mine] == numbers.result(), "sequence numbers match the acks"
 
 
 class Chain:
-    """Records whose header `hash` binds each to all before it."""
+    """A hash chain. The `hash` header of each record covers that record and all earlier ones."""
 
     def __init__(self):
         self.last = b""
@@ -73,7 +72,9 @@ class Chain:
 
 
 def test_a_benched_stream_reads_back_live_and_later_as_it_was_written(basin):
-    """The command line's `bench`: create, append in a session, follow, catch up, delete; a chain of hashes proves the data."""
+    """Mimics `bench` in S2's CLI: create, append in a session, tail, catch up and delete. A hash chain verifies the
+    data.
+    """
     batches, records = 30, 8
     stream = basin.create_stream()
     written, live = Chain(), Chain()
@@ -101,7 +102,9 @@ BASINS = 300
 
 
 def test_hundreds_of_basins_are_deleted_cheaply_and_block_nobody(account):
-    """Every suite, at its end: basins with a stream each are deleted by the hundred, while others are served."""
+    """Mimics the teardown of every suite: hundreds of basins with one stream each are deleted while other clients are
+    served.
+    """
     bystander = account.create_basin().create_stream()
 
     def make(_):
@@ -120,7 +123,7 @@ def test_hundreds_of_basins_are_deleted_cheaply_and_block_nobody(account):
             longest = max(longest, time.monotonic() - before)
     assert all(deletion.result().status == 202 for deletion in deletions)
     took = time.monotonic() - started
-    assert took < 30 and longest < 5, f"{BASINS} deletions took {took:.1f} s, an append among them {longest:.1f} s"
+    assert took < 30 and longest < 5, f"{BASINS} deletions took {took:.1f} s, the slowest concurrent append {longest:.1f} s"
     answer = account.send("GET", "/basins/" + names[0])
     going = answer.status == 409 and answer.json()["code"] == "basin_deletion_pending"
-    assert going or answer.status == 404, "it is going, or gone"
+    assert going or answer.status == 404, "the basin must be deleted or pending deletion"

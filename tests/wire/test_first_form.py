@@ -1,4 +1,4 @@
-"""The call of S2's first public page: `POST /v1/{basin}/{stream}`."""
+"""Tests the legacy append endpoint from S2's first public page: `POST /v1/{basin}/{stream}`."""
 
 import base64
 import json
@@ -9,7 +9,7 @@ import millrace_process
 import raw_http
 
 pytestmark = pytest.mark.ours
-# What curl sends with `--data` and nothing else said.
+# The default content type of `curl --data`.
 CURL = {"content-type": "application/x-www-form-urlencoded"}
 
 
@@ -58,7 +58,7 @@ def test_the_latest_number_is_a_precondition(basin):
 def test_the_first_call_of_all_makes_what_it_names(account):
     fresh = raw_http.Basin(account.target, raw_http.unique("first-basin"))
     for i, value in enumerate([{"records": []}, "hello"]):
-        assert post(fresh, "greetings", value).status in (400, 422), "what is wrong makes nothing"
+        assert post(fresh, "greetings", value).status in (400, 422), "an invalid request must not create anything"
         assert fresh.send("GET", "/streams").code == "basin_not_found"
     for seq_num in range(2):
         answer = post(fresh, "greetings", {"records": [{"body": "aGVsbG8="}]})

@@ -1,4 +1,4 @@
-"""gRPC, package `s2.v1alpha`, by a client that knows nothing but what server reflection says (docs/grpc.md)."""
+"""Tests the gRPC package `s2.v1alpha` with a client built only from server reflection (docs/reference/grpc-api.md)."""
 
 import base64
 import itertools
@@ -39,7 +39,7 @@ def basin_name(api):
 
 @pytest.fixture
 def here(api, basin_name):
-    """Calls on streams of the basin."""
+    """Returns a client for the streams of the test basin."""
     return api.with_metadata(("s2-basin", basin_name))
 
 
@@ -70,7 +70,7 @@ def refused(code, call, **fields):
 
 
 def ended(code, answers):
-    """Takes what a session still says; it must end so."""
+    """Consumes the remaining messages of a session and checks that it ends with status `code`."""
     with pytest.raises(grpc.RpcError) as caught:
         for _ in answers:
             pass
@@ -79,7 +79,7 @@ def ended(code, answers):
 
 
 class Inputs:
-    """Inputs of an append session, sent one by one."""
+    """The request iterator of an append session. A test queues the inputs one at a time."""
 
     def __init__(self, api):
         self.api, self.queue = api, queue.Queue()
@@ -158,9 +158,9 @@ def test_a_deleted_basin_is_not_configured_any_more(api):
 
 def test_a_request_token_creates_once(api):
     name = raw_http.unique("grpc-once-")
-    once = api.with_metadata(("s2-request-token", "0" * 32))
-    assert once.CreateBasin(basin=name).info == once.CreateBasin(basin=name).info
-    refused(Code.ALREADY_EXISTS, once.CreateBasin, basin=name, config={"create_stream_on_read": True})
+    with_token = api.with_metadata(("s2-request-token", "0" * 32))
+    assert with_token.CreateBasin(basin=name).info == with_token.CreateBasin(basin=name).info
+    refused(Code.ALREADY_EXISTS, with_token.CreateBasin, basin=name, config={"create_stream_on_read": True})
     streams = api.with_metadata(("s2-request-token", "1" * 32), ("s2-basin", name))
     assert streams.CreateStream(stream="s").info == streams.CreateStream(stream="s").info
     long = api.with_metadata(("s2-request-token", "x" * 37))
@@ -280,7 +280,7 @@ def test_heartbeats_come_at_once_where_they_are_wanted(here, stream):
 
 def silence(session):
     for answer in session:
-        raise AssertionError(f"nobody asked for {answer}")
+        raise AssertionError(f"unexpected message: {answer}")
     yield
 
 
@@ -301,7 +301,7 @@ def test_conditions_and_their_details(api, here, stream):
 def test_an_append_session_acknowledges_in_order(api, here, stream):
     inputs = Inputs(api)
     acks = here.AppendSession(inputs)
-    # The head of the answer comes before any input.
+    # The response headers arrive before any input is sent.
     assert acks.initial_metadata() is not None
     for i in range(20):
         inputs.send(f"a{i}", f"b{i}", **({"stream": stream} if i % 7 == 0 else {}))
@@ -358,7 +358,7 @@ def test_a_read_session_reads_a_lot_while_it_is_appended(api, here, stream):
     session.cancel()
 
 
-# What v1alpha cannot say.
+# Features that v1alpha messages cannot express.
 
 
 @pytest.mark.parametrize("cipher", ["aegis-256", "aes-256-gcm"])
@@ -542,7 +542,7 @@ def test_rest_sees_what_grpc_does(account, api, here, basin_name, stream):
     assert 'route="append",status="200"' in page and 'route="grpc_other",status="200"' in page
 
 
-# Servers of their own.
+# Tests that need a dedicated server.
 
 once = pytest.mark.skipif(
     os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="the same with every driver"
@@ -571,7 +571,7 @@ def test_a_drain_is_told_to_those_who_watch_and_to_sessions(tmp_path):
         stopping = threading.Thread(target=server.terminate)
         stopping.start()
         assert next(watched).status == 2
-        # What is open goes on until it is ended.
+        # Open sessions keep working until the server ends them.
         inputs.send("b")
         assert next(acks).output.end_seq_num == 2 and bodies(next(session).output.batch) == ["b"]
         for answers in (acks, session, idle, watched):
@@ -628,7 +628,7 @@ def test_access_tokens(tmp_path):
         denied = [api.types.AppendSessionRequest(input={"stream": "a", "records": [fence]})]
         ended(Code.PERMISSION_DENIED, app.AppendSession(iter(denied)))
         for name in ("second-basin", "no-such-basin"):
-            # Who may not look there is not told what is there.
+            # A client without permission must not learn whether the basin exists.
             there = api.with_metadata(("authorization", f"Bearer {secret}"), ("s2-basin", name))
             ended(Code.PERMISSION_DENIED, there.AppendSession(iter([])))
         session = app.ReadSession(stream="a", seq_num=1)
@@ -688,14 +688,14 @@ def test_limits_hold_for_calls_and_sessions(tmp_path):
         here = api.with_metadata(("s2-basin", "limited-basin"))
         here.CreateStream(stream="s")
         append(here, "s", "first")
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as caught:
             for _ in range(100):
                 append(here, "s", "too many")
-        assert refused.value.code() == Code.RESOURCE_EXHAUSTED and detail(refused.value, api).code == "rate_limited"
-        assert int(dict(refused.value.trailing_metadata())["retry-after-ms"]) > 0
+        assert caught.value.code() == Code.RESOURCE_EXHAUSTED and detail(caught.value, api).code == "rate_limited"
+        assert int(dict(caught.value.trailing_metadata())["retry-after-ms"]) > 0
         inputs = Inputs(api)
         acks = here.AppendSession(inputs)
-        # A session waits for its turn, and has its place while it is open.
+        # A session is throttled instead of rejected, and counts toward the session limit while it is open.
         inputs.send("slowed down", stream="s")
         assert next(acks).output.end_seq_num >= 2
         more = api.types.AppendSessionRequest(input={"stream": "s", "records": records("x")})

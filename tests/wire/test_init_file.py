@@ -1,4 +1,4 @@
-"""`--init-file`: what a start makes of S2's resource spec, and what it refuses."""
+"""Tests `--init-file`: the resources that start-up creates from S2's resource spec, and the files that it rejects."""
 
 import json
 import os
@@ -40,12 +40,12 @@ def server(tmp_path):
 
 
 def start(server, spec):
-    """Starts with this file; returns what the banner says of it."""
+    """Starts the server with `spec` as its init file and returns the summary from the banner."""
     server.spec.write_text(json.dumps(spec))
-    begun = len(server.log_end(1 << 20))
+    log_offset = len(server.log_end(1 << 20))
     server.start()
     deadline = time.monotonic() + 10
-    while not (lines := [line for line in server.log_end(1 << 20)[begun:].splitlines() if line.startswith("init file ")]):
+    while not (lines := [line for line in server.log_end(1 << 20)[log_offset:].splitlines() if line.startswith("init file ")]):
         assert time.monotonic() < deadline, server.log_end()
         time.sleep(0.02)
     return lines[0].split(": ", 1)[1]
@@ -67,7 +67,7 @@ def test_a_start_makes_what_the_file_names_and_the_next_one_changes_nothing(serv
     }
     kept = get(server, "/streams/kept", "init-first")
     assert (kept["retention_policy"], kept["delete_on_empty"]) == ({"infinite": {}}, {"min_age_secs": 9000})
-    # What the file leaves open is the basin's.
+    # Fields that the file omits come from the basin's defaults.
     plain = get(server, "/streams/plain%2Fone", "init-first")
     assert (plain["retention_policy"], plain["storage_class"]) == ({"age": 86400}, "express")
     basins = get(server, "/basins")
@@ -118,13 +118,13 @@ BAD_FILES = [
 
 
 def refused(server, seconds_max=20):
-    """The exit status and the last line of a start that ends by itself."""
+    """Starts a server that is expected to exit. Returns its exit status and last log line."""
     server.spawn()
     status = server.process.wait(seconds_max)
     return status, server.log_end().strip().splitlines()[-1]
 
 
-@pytest.mark.parametrize("what,text,said", BAD_FILES, ids=[row[0] for row in BAD_FILES])
+@pytest.mark.parametrize("case,text,fragments", BAD_FILES, ids=[row[0] for row in BAD_FILES])
 def test_a_bad_file_refuses_the_start_before_anything_is_touched(server, what, text, said):
     if text is not None:
         server.spec.write_text(text)
@@ -136,7 +136,7 @@ def test_a_bad_file_refuses_the_start_before_anything_is_touched(server, what, t
 
 
 def test_what_cannot_be_made_refuses_the_start(server):
-    """A full log takes no new stream. All that was there is still there after it, and served without the file."""
+    """A full log rejects new streams. Existing data survives the failed start and is served without the init file."""
     server.arguments += ["--log-bytes-max", "64MiB", "--shards", "1"]
     start(server, SPEC)
     stream = raw_http.Basin(server.target, "init-first").stream("kept")

@@ -1,4 +1,4 @@
-"""Leases: one holder at a time, over restarts, and an old holder's appends fail."""
+"""Tests leases: a lease has one holder at a time, survives restarts, and fences its previous holder."""
 
 import os
 import threading
@@ -73,7 +73,7 @@ def test_it_expires_and_is_taken_and_the_old_holder_is_fenced(stream):
     assert acquire(stream, "new").status == 409
     time.sleep(1.1)
     assert inspect(stream) is None
-    # Nobody has taken it: the fence still stands.
+    # The lease has expired but has no new holder, so the old fencing token is still valid.
     assert stream.append("x", fencing_token=old["token"]).status == 200
     new = acquired(stream, "new")
     assert new["generation"] == 2 and new["token"] != old["token"]
@@ -150,7 +150,7 @@ def test_a_fence_by_somebody_else_ends_it(stream):
 
 
 @pytest.mark.parametrize(
-    "method, below, value, status, code",
+    "method, subpath, value, status, code",
     [
         ("POST", "", {"holder": "w", "duration_ms": 999}, 422, "invalid"),
         ("POST", "", {"holder": "w", "duration_ms": 3_600_001}, 422, "invalid"),
@@ -178,7 +178,7 @@ def test_what_is_malformed_is_refused(stream, method, below, value, status, code
 
 def test_a_missing_stream_is_not_made(account):
     basin = account.create_basin({"create_stream_on_append": True, "create_stream_on_read": True})
-    stream = basin.stream("nobody-made-it")
+    stream = basin.stream("never-created")
     for answer in [acquire(stream, "w"), renew(stream, "t"), release(stream, "t"), stream.send("GET", "/lease")]:
         assert answer.status == 404 and answer.code == "stream_not_found", answer
 
@@ -189,7 +189,7 @@ def test_a_stream_under_a_cipher_has_one_too(account):
     assert stream.read({"s2-encryption-key": "A" * 43 + "="}, seq_num=0).json()["records"][0]["body"] == lease["token"]
 
 
-@pytest.mark.parametrize("how", ["kill", "terminate"])
+@pytest.mark.parametrize("stop_method", ["kill", "terminate"])
 def test_it_outlives_a_restart_and_runs_anew(tmp_path, how):
     with millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto")) as server:
         basin = raw_http.Account(server.target).create_basin()
@@ -249,5 +249,6 @@ def test_whatever_a_kill_interrupts_an_acknowledged_lease_is_there(tmp_path):
                     assert (seen["holder"], seen["generation"]) == (known[name]["holder"], known[name]["generation"])
                     assert stream.append("x", fencing_token=known[name]["token"]).status == 200
                 if seen is not None:
-                    # Its token may not be known to anybody: whoever wants to go on sets another.
+                    # The kill may have lost the response that held the token, so set a new fencing token to end the
+                    # lease.
                     assert stream.fence("reset").status == 200 and inspect(stream) is None

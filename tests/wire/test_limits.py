@@ -1,7 +1,7 @@
-"""Limits per token, basin and stream: single appends are refused until it is time, sessions are slowed down, and a limit
-means the whole server.
+"""Tests rate limits per token, basin and stream.
 
-Times are compared with the least that a limit permits, never with a most, so a slow machine breaks no test.
+Unary appends over a limit are rejected, sessions are throttled, and each limit applies to the whole server. Elapsed
+times are compared only with the minimum that a limit allows, so a slow machine cannot fail a test.
 """
 
 import base64
@@ -25,13 +25,13 @@ TRIES_SECONDS_MAX = 60
 
 
 class Server(millrace_process.Millrace):
-    """A server with limits, as the root token sees it or as the holder of another does."""
+    """A server with rate limits, and helpers to access it with the root token or another token."""
 
     def account(self, secret=ROOT):
         return raw_http.Account(self.target), {"authorization": f"Bearer {secret}"}
 
     def stream(self, basin=None):
-        """A new stream, in a new basin unless one is given."""
+        """Creates a stream, in a new basin unless one is given."""
         account, headers = self.account()
         if basin is None:
             basin = Holder(self.target, raw_http.unique("basin"), ROOT)
@@ -39,7 +39,7 @@ class Server(millrace_process.Millrace):
         return basin.create_stream()
 
     def holder(self, stream):
-        """The same stream for the holder of a new token, and the token's id."""
+        """Issues a token. Returns a client for `stream` that uses the token, and the token's ID."""
         account, headers = self.account()
         all_ops = {"stream": {"read": True, "write": True}}
         scope = {"basins": {"prefix": ""}, "streams": {"prefix": ""}, "op_groups": all_ops}
@@ -55,7 +55,7 @@ class Server(millrace_process.Millrace):
 
 
 class Holder(raw_http.Basin):
-    """A basin as the holder of a token sees it."""
+    """A basin client that authenticates with one token."""
 
     def __init__(self, target, name, secret):
         super().__init__(target, name)
@@ -68,7 +68,7 @@ class Holder(raw_http.Basin):
 
 @pytest.fixture
 def start(tmp_path):
-    """Starts servers with these flags, and stops them."""
+    """Yields a function that starts a server with the given flags. The servers are killed after the test."""
     servers = []
 
     def make(*arguments):
@@ -90,14 +90,14 @@ def session(stream):
 
 
 def refused(answer, scope, text):
-    """The time after which it would have been admitted, in seconds."""
+    """Checks that the response is a rate-limit error and returns its retry delay in seconds."""
     assert (answer.status, answer.code) == (429, "rate_limited"), answer
     assert f"this {scope} " in answer.json()["message"] and text in answer.json()["message"], answer
     return int(answer.headers["retry-after-ms"]) / 1000
 
 
 def append_as_told(stream, body):
-    """Tries until it is admitted, as the server says; returns how often it was refused."""
+    """Retries an append after each delay that the server returns. Returns the number of rejections."""
     deadline = time.monotonic() + TRIES_SECONDS_MAX
     for refusals in range(1000):
         answer = stream.append(body)
@@ -105,10 +105,10 @@ def append_as_told(stream, body):
             return refusals
         assert answer.code == "rate_limited" and time.monotonic() < deadline, answer
         time.sleep(int(answer.headers["retry-after-ms"]) / 1000)
-    raise AssertionError("refused a thousand times")
+    raise AssertionError("rejected 1,000 times")
 
 
-# ---------------------------------------------------------------- single appends
+# ---------------------------------------------------------------- unary appends
 
 
 def test_without_limits_nothing_is_refused_and_nothing_counted(start):
@@ -125,7 +125,7 @@ def test_without_limits_nothing_is_refused_and_nothing_counted(start):
 def test_a_limit_refuses_every_form_of_append_to_its_name_and_to_no_other(start, scope):
     server = start(f"--{scope}-limits", "bytes-per-second=10")
     ours, _ = server.holder(server.stream())
-    # The first finds a full bucket and leaves a debt of a hundred seconds.
+    # The first append finds a full token bucket and leaves a deficit of 100 seconds.
     assert ours.append("x" * 1000).status == 200
     body = base64.b64encode(b"y").decode()
     first_form = f"/{ours.basin.name}/{ours.name}"
@@ -136,7 +136,7 @@ def test_a_limit_refuses_every_form_of_append_to_its_name_and_to_no_other(start,
         ours.basin.send("POST", first_form, {"records": [{"body": body}]}),
     ):
         assert 0 < refused(answer, scope, "10 metered bytes") <= 110
-    assert ours.tail()["seq_num"] == 1, "what was refused has not happened"
+    assert ours.tail()["seq_num"] == 1, "a rejected append must have no effect"
     assert server.counted("limited_total", scope, "bytes") == 3
     others = {
         "token": server.holder(ours)[0],
@@ -144,7 +144,8 @@ def test_a_limit_refuses_every_form_of_append_to_its_name_and_to_no_other(start,
         "stream": ours.basin.stream(server.stream(Holder(server.target, ours.basin.name, ROOT)).name),
     }
     for name, other in others.items():
-        # Each differs from ours by one name, or is somewhere else altogether.
+        # The "token" and "stream" cases differ from the limited client in that scope only. The "basin" case differs in
+        # all scopes.
         expected = 200 if name in (scope, "basin") else 429
         assert other.append("z").status == expected, (scope, name)
 
@@ -153,7 +154,7 @@ def test_an_append_that_breaks_the_rules_uses_nothing_up(start):
     stream = start("--stream-limits", "bytes-per-second=10").stream()
     assert stream.append_records([]).status == 422
     assert stream.append("x" * 1000).status == 200
-    # One whose condition fails was admitted all the same.
+    # An append whose condition fails still counts toward the limit.
     other = stream.basin.create_stream()
     assert other.append("x" * 1000, match_seq_num=7).status == 412
     refused(other.append("y"), "stream", "metered bytes")
@@ -164,7 +165,7 @@ def test_who_comes_again_as_told_is_admitted_and_no_sooner_than_the_rate_permits
     stream = server.stream()
     begun = time.monotonic()
     for number in range(10):
-        assert append_as_told(stream, str(number)) <= 1, "nobody else takes anything"
+        assert append_as_told(stream, str(number)) <= 1, "one retry must suffice without competing clients"
     assert time.monotonic() - begun >= 9 / 20
     assert stream.tail()["seq_num"] == 10
 
@@ -183,9 +184,9 @@ def test_all_fronts_share_one_limit(start):
     stream = server.stream()
     begun = time.monotonic()
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
-        # A connection for each try: the kernel spreads them over both fronts.
+        # Each attempt uses a new connection, and the kernel spreads the connections over both workers.
         list(pool.map(lambda number: append_as_told(stream, str(number)), range(60)))
-    # Were each front to count for itself, half of this would do.
+    # With a separate limit per worker, this would take half as long.
     assert time.monotonic() - begun >= 59 / 50
     assert stream.tail()["seq_num"] == 60
 
@@ -227,7 +228,7 @@ def test_sessions_of_all_fronts_share_one_limit_with_single_appends(start):
         written = [pool.submit(write, stream) for stream in streams]
         append_as_told(stream, "x" * 1016)
         assert [done.result() for done in written] == [[1, 2, 3, 4]] * 6
-    # 25 KiB at 10 KiB a second; the burst is one, and the last may have begun with one byte left.
+    # 25 KiB at 10 KiB/s. The burst covers 1 KiB, and the last batch may be admitted with only one byte of budget.
     assert time.monotonic() - begun >= 2.25
 
 
@@ -277,7 +278,7 @@ def test_sessions_beyond_the_limit_are_refused_until_one_is_over(start, scope):
     def opened(kind):
         tried = getattr(raw_http.Session, kind)(stream, headers)
         if kind == "append":
-            # A refused session is answered at once, whether its body comes or not.
+            # A rejected session gets its response immediately, whether or not it sends a body.
             tried.finish_body()
         return tried
 
@@ -290,7 +291,7 @@ def test_sessions_beyond_the_limit_are_refused_until_one_is_over(start, scope):
             error = json.loads(third.read_rest() if "content-length" not in third.headers else rest(third))
         assert error["code"] == "rate_limited" and f"this {scope} may have 2 open sessions" in error["message"]
     assert server.counted("limited_total", scope, "sessions") == 2
-    # Single requests are no sessions.
+    # Unary requests do not count as sessions.
     assert stream.append("x").status == 200 and stream.read(seq_num=0).status == 200
     first.finish_body()
     assert first.read_frame() is None
@@ -300,12 +301,12 @@ def test_sessions_beyond_the_limit_are_refused_until_one_is_over(start, scope):
         with raw_http.Session.read(stream, headers, clamp="true") as again:
             if again.read_head() == 200:
                 break
-        assert time.monotonic() < deadline, "the place was not given back"
+        assert time.monotonic() < deadline, "the session slot was not released"
     second.socket.close()
 
 
 def rest(conversation):
-    """A body whose length was told."""
+    """Reads a response body that has a `content-length` header."""
     while len(conversation.received) < int(conversation.headers["content-length"]):
         conversation._receive()
     return conversation.received
@@ -316,7 +317,7 @@ def test_a_connection_beyond_the_limit_gets_an_answer(start):
     address = raw_http.host_and_port(server.target)
     sockets = [socket.create_connection(address, timeout=TRIES_SECONDS_MAX) for _ in range(4)]
     try:
-        # Nobody has sent anything, so only those that were turned away have something to read.
+        # No client has sent anything, so only the rejected connections are readable.
         ready = select.select(sockets, [], [], TRIES_SECONDS_MAX)[0]
         answer = b"".join(iter(lambda: ready[0].recv(65536), b""))
     finally:
@@ -330,7 +331,7 @@ def test_a_connection_beyond_the_limit_gets_an_answer(start):
 # ---------------------------------------------------------------- settings
 
 
-@pytest.mark.parametrize("text, why", [
+@pytest.mark.parametrize("text, message", [
     ("200", "appends-per-second=200"),
     ("appends=200", "there are appends-per-second, bytes-per-second, burst-ms and sessions"),
     ("appends-per-second=lots", "must be a whole number"),
@@ -349,7 +350,7 @@ def test_limits_that_make_no_sense_are_refused_with_what_to_do(tmp_path, text, w
 def test_the_banner_says_what_is_in_force(start):
     server = start("--token-limits", "sessions=7", "--stream-limits", "burst-ms=50,bytes-per-second=4MiB")
     deadline = time.monotonic() + TRIES_SECONDS_MAX
-    # The first requests are answered while the banner is still being printed.
+    # The server responds to its first requests while it is still printing the banner.
     while "access tokens:" not in (banner := server.log_path.read_text()):
         assert time.monotonic() < deadline, banner
         time.sleep(0.02)
@@ -379,4 +380,4 @@ def test_nobody_is_held_back_for_appends_that_do_not_come(tmp_path):
             session.read_head()
             for seq_num in range(24):
                 assert raw_http.read_batch(session.read_frame()[1])["records"][0]["seq_num"] == seq_num
-                assert time.monotonic() < deadline, "at that rate it gets a batch in 10 s"
+                assert time.monotonic() < deadline, "the read was throttled: at the catch-up rate, one batch takes 10 s"

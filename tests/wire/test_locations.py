@@ -1,4 +1,4 @@
-"""Locations: a single node is one, by the name that its settings give it."""
+"""Tests locations. A single node is one location, whose name is a setting."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Metric sets of account and basins: what was done is counted once, whatever the door, and survives restarts."""
+"""Tests account and basin usage metrics. Each operation is counted once, for any protocol, and survives restarts."""
 
 import pathlib
 import time
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.ours
 
 DAY = 86_400
 RECORDS = [{"body": "twelve bytes"}] * 3
-# 8 bytes for each record and its body.
+# The metered size of a record is 8 bytes plus its body.
 METERED = 3 * (8 + 12)
 
 
@@ -32,7 +32,7 @@ def totals(metrics):
 
 
 def eventually(ask, expected):
-    """Fronts hand over what they count every two seconds."""
+    """Polls until `fetch` returns `expected`. Workers publish their counters every two seconds."""
     deadline = time.monotonic() + 10
     while (got := ask()) != expected and time.monotonic() < deadline:
         time.sleep(0.2)
@@ -46,7 +46,7 @@ def server(tmp_path):
 
 
 def used(server):
-    """A basin with two appends, an append session, two reads and a reading session."""
+    """Creates a basin and runs two appends, an append session, two reads and a read session on it."""
     account = raw_http.Account(server.target)
     basin = account.create_basin()
     stream = basin.create_stream()
@@ -72,7 +72,7 @@ def test_what_was_done_is_what_was_metered(server):
     eventually(lambda: totals(metric_set(account, path, "append-throughput")), {**zero, "native": 3 * METERED})
     assert totals(metric_set(account, path, "read-throughput")) == {"read": 3 * METERED}
     assert totals(metric_set(account, path, "read-ops")) == {"streaming": 1, "unary": 2}
-    # Each request has a connection of its own here: a minute of appends on each is an operation.
+    # Each request here uses its own connection, and one minute of appends on a connection counts as one operation.
     assert totals(metric_set(account, path, "append-ops")) == {**zero, "native": 3}
     assert totals(metric_set(account, path, "basin-ops")) == {"create-stream": 1, "append": 3, "read": 3}
     operations = totals(metric_set(account, "/metrics", "account-ops"))
@@ -119,7 +119,7 @@ def test_what_is_stored_is_a_gauge_of_basin_and_stream(server):
     assert stored == 2 * METERED and at % 60 == 0 and now() - 120 < at <= now()
     (at, stored), = of_basin()
     assert stored == 3 * METERED and at % 3600 == 0
-    # It was so in the past that nobody asked about, but that is not kept for streams.
+    # Storage history is not kept for streams, so a past range is empty.
     assert gauge(metric_set(account, f"{path}/{second.name}", "storage", start=now() - 7200, end=now() - 3600)) == []
     assert gauge(metric_set(account, f"{path}/no-such-stream", "storage")) == []
     assert gauge(metric_set(account, "/metrics/no-such-basin-here", "storage")) == []
@@ -151,7 +151,7 @@ def test_an_hour_keeps_what_was_stored_when_it_began_or_the_server_started(serve
     def written():
         return any(f"\t{basin.name}\tstored-bytes\t{METERED}\t" in file.read_text() for file in day.glob("*.tsv"))
 
-    # It is written when the server ends, at the latest.
+    # The file is written at shutdown at the latest.
     server.terminate()
     assert written()
 
@@ -174,7 +174,7 @@ def test_a_restart_keeps_what_was_metered(server):
     server.terminate()
     day = pathlib.Path(server.data) / "meters" / f"{now() // DAY}.tsv"
     assert f"\t{basin.name}\tread-bytes\t" in day.read_text()
-    # As a crash in the middle of a line would leave it.
+    # Simulate a crash in the middle of writing a line.
     with open(day, "a") as file:
         file.write(f"{now() // 60}\t{basin.name}\tread-bytes\t99")
     server.start()

@@ -1,4 +1,4 @@
-"""The page of `/metrics`: every metric says what it is, and the alarms in deploy/ ask for none that is not there."""
+"""Tests `/metrics`, including that every metric that the alert rules in deploy/ use exists."""
 
 import pathlib
 import re

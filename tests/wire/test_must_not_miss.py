@@ -1,4 +1,7 @@
-"""One test, or more, per row of the must-not-miss list of the S2 wire description."""
+"""Conformance tests for the 19 behaviours that S2's clients depend on, with at least one test for each numbered row.
+
+See docs/reference/s2-compatibility.md.
+"""
 
 import json
 import os
@@ -164,7 +167,7 @@ def test_row_13_put_replaces_the_config_and_patch_merges_it(stream):
     assert (config["timestamping"] or {}).get("mode", "client-prefer") == "client-prefer"
     assert stream.send("PUT", "", {"timestamping": {"uncapped": True}}).status == 200
     config = stream.send("GET").json()
-    assert config["retention_policy"] == {"age": 604800}, "what PUT does not mention goes to its default"
+    assert config["retention_policy"] == {"age": 604800}, "PUT resets omitted fields to their defaults"
     assert config["timestamping"]["uncapped"] is True
 
 
@@ -183,7 +186,7 @@ def test_row_15_a_failed_condition_comes_after_the_acks_before_it(stream):
         assert session.read_head() == 200
         assert session.read_ack()["end"]["seq_num"] == 3
         assert session.read_terminal() == (412, {"seq_num_mismatch": 3})
-    assert stream.tail()["seq_num"] == 3, "what follows a failed input is dropped"
+    assert stream.tail()["seq_num"] == 3, "inputs after a failed one are dropped"
 
 
 def test_row_16_integers_are_u64_in_json_too(stream):
@@ -195,7 +198,7 @@ def test_row_16_integers_are_u64_in_json_too(stream):
 
 @pytest.mark.ours
 def test_row_17_a_client_that_trusts_only_a_root_file_gets_h2_over_tls(tmp_path):
-    """What the retired gRPC clients insist on: TLS with a root that they know, ALPN `h2`, and HTTP/2 at once."""
+    """The retired gRPC clients require TLS with a trusted root, ALPN `h2`, and HTTP/2 directly after the handshake."""
     root = make_certificate(tmp_path, "root")
     cert, key = make_certificate(tmp_path, "server", root)
     with Tls(tmp_path / "data", ["--tls-cert", str(cert), "--tls-key", str(key)], trust=root[0]) as server:

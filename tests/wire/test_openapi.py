@@ -1,5 +1,8 @@
-"""The document at `/openapi.json` and the server say the same: every operation is called, its answers are validated, and the
-bodies that the document permits are the ones that the server takes."""
+"""Checks that `/openapi.json` matches the server.
+
+The tests call every operation and validate its responses, and check that the server accepts exactly the request bodies
+that the document permits.
+"""
 
 import json
 import time
@@ -22,7 +25,7 @@ def document(target):
 
 @pytest.fixture
 def witness(document, monkeypatch):
-    # The suite's own witness may stand there already; this one keeps its own account.
+    # The suite-wide validator may already be installed. This one separately records the responses that it sees.
     witness = openapi.Witness(document, raw_http.request)
     monkeypatch.setattr(raw_http, "request", witness)
     return witness
@@ -40,7 +43,7 @@ def test_the_document_is_compressed_for_those_who_ask(target, document):
     assert "etag" not in answer.headers
 
 
-# ---------------------------------------------------------------- every operation, really called
+# ---------------------------------------------------------------- calls of every operation
 
 
 def call_the_server_itself(account):
@@ -80,7 +83,7 @@ def call_records(account):
     stream.append("a", "b")
     stream.append_records([{"headers": [["name", "value"]]}])
     stream.append("x", match_seq_num=9)
-    stream.append("x", fencing_token="nobody's")
+    stream.append("x", fencing_token="unknown")
     stream.read(seq_num=9)
     stream.read(seq_num=0)
     stream.read(seq_num=3, wait=1)
@@ -138,7 +141,7 @@ CALLS = [
     call_the_server_itself, call_basins, call_streams, call_records, call_leases, call_access_tokens, call_metrics, call_locations,
 ]  # fmt: skip
 
-# Answers that are no success and yet each operation's own.
+# Error statuses that are specific to an operation.
 OWN_ANSWERS = (409, 412, 416)
 
 
@@ -172,7 +175,7 @@ def test_the_witness_notices_a_key_too_much_and_a_key_too_few(document, stream):
         document.check("GET", path, raw_http.Answer(400, {"content-type": "application/json"}, body))
 
 
-# ---------------------------------------------------------------- bodies: permitted and taken, or neither
+# ---------------------------------------------------------------- bodies: accepted exactly when the document permits them
 
 
 CONFIGS = [
@@ -248,7 +251,7 @@ def append_bodies():
 
 
 def first_form_bodies():
-    """Records whose texts are base64."""
+    """Yields legacy append bodies, whose strings are base64."""
     for record in RECORDS:
         yield {"records": [record]}
     yield {"records": [{"headers": [["YQ==", "Yg=="], {"name": "YQ==", "value": "Yg=="}, {"name": "YQ=="}]}]}
@@ -272,12 +275,12 @@ def renew_bodies(token):
 
 
 def patches(configs):
-    """What a PATCH takes: null and nothing do not stand for a body."""
+    """Returns the PATCH bodies to try. Unlike PUT, PATCH does not treat null as the default configuration."""
     return [config for config in configs if config is not None] + [None]
 
 
 def tables(account):
-    """`(method, path, bodies, headers)`; a callable path is made anew for each body."""
+    """Yields `(method, path, bodies, headers)`. A callable path is called once for each body."""
     basin = account.create_basin()
     basin_header = {"s2-basin": basin.name}
     stream = basin.create_stream({"timestamping": {"uncapped": True}})
@@ -313,14 +316,14 @@ def test_the_server_takes_the_bodies_that_the_document_permits_and_no_others(acc
             verdicts.add(permitted)
             if permitted != (answer.status < 300):
                 disagreements.append(f"{method} {template} {json.dumps(body)[:200]}: permitted {permitted}, but {answer}")
-        assert verdicts == {True, False}, f"{method} {template}: the table has only one kind"
+        assert verdicts == {True, False}, f"{method} {template}: the cases must include valid and invalid bodies"
         tried.add((method, template))
     assert not disagreements, "\n".join(disagreements)
     with_json = {key for key, op in document.operations().items() if "application/json" in op.get("requestBody", {}).get("content", {})}
     assert tried == with_json
 
 
-# ---------------------------------------------------------------- parameters: the same
+# ---------------------------------------------------------------- parameters
 
 
 NUMBERS = ["0", "1", "-1", "1.5", "x", "", str(2**32 - 1), str(2**32), str(2**64 - 1), str(2**64)]
@@ -339,7 +342,7 @@ REFUSED = ("bad_query", "bad_header", "bad_path")
 
 
 def typed(schema, text):
-    """The value that a parameter's text stands for."""
+    """Converts the text of a parameter to the type in its schema."""
     if schema.get("type") == "integer":
         return int(text) if text.isascii() and text.isdigit() else text
     if schema.get("type") == "boolean":
@@ -348,7 +351,7 @@ def typed(schema, text):
 
 
 def permits_parameter(document, parameter, at, text):
-    """Whether the document permits this text, and what it says to be inside of it."""
+    """Returns whether the document permits `text`, including any JSON content that its `contentSchema` describes."""
     if not document.requests([*at, "schema"]).is_valid(typed(parameter["schema"], text)):
         return False
     if "contentSchema" not in parameter["schema"]:
@@ -360,7 +363,8 @@ def permits_parameter(document, parameter, at, text):
 
 
 def test_the_server_refuses_no_parameter_that_the_document_permits(account, document):
-    """The other way round, a value that is of no use where it stands may be let pass: a key for a stream without a cipher."""
+    """The converse is not checked: the server may ignore an irrelevant value, such as a key for an unencrypted stream.
+    """
     basin = account.create_basin({"stream_cipher": "aegis-256"})
     stream = basin.create_stream()
     plain = account.create_basin().create_stream()
@@ -388,7 +392,7 @@ def test_the_server_refuses_no_parameter_that_the_document_permits(account, docu
                 was_refused = answer.status in (400, 422) and answer.json().get("code") in REFUSED + ("invalid",)
                 permitted = permits_parameter(document, parameter, at, text)
                 if permitted and was_refused and name not in answer.json()["message"] and answer.code == "invalid":
-                    was_refused = False  # For another reason than this value.
+                    was_refused = False  # The request was rejected for a reason other than this value.
                 if permitted and was_refused:
                     disagreements.append(f"{method} {template} {name}={text!r}: permitted, but {answer}")
             tried.add(name)

@@ -1,4 +1,4 @@
-"""Unary reads: where they start, where they stop, how long they wait, and which wishes are refused."""
+"""Tests unary reads: start positions, limits, waiting and invalid queries."""
 
 import threading
 import time
@@ -8,7 +8,7 @@ import pytest
 
 @pytest.fixture
 def timed(stream):
-    """Six records with times 10, 20, … 60."""
+    """Returns a stream of six records with timestamps 10, 20, ..., 60."""
     stream.append_records([{"body": f"r{i}", "timestamp": 10 * (i + 1)} for i in range(6)])
     return stream
 

@@ -1,4 +1,4 @@
-"""s2s sessions byte by byte: frames, compression, terminal frames, atomic order, follow and its ends."""
+"""Tests s2s sessions at the byte level: frames, compression, terminal frames, ordering, and tailing reads."""
 
 import gzip
 import threading
@@ -9,7 +9,7 @@ import pytest
 import raw_http
 from raw_http import GZIP, TERMINAL, ZSTD, Session, append_input, frame
 
-# How a follow may learn that its stream is being deleted; lite says the last.
+# The errors that may end a tailing read when its stream is deleted. s2-lite returns the last one.
 DELETED = [(409, "stream_deletion_pending"), (404, "stream_not_found"), (503, "unavailable")]
 HEADERS = {"cache-control": "no-cache, no-transform", "content-type": "s2s/proto", "x-accel-buffering": "no"}
 
@@ -111,7 +111,7 @@ BAD_INPUTS = [
 ]
 
 
-@pytest.mark.parametrize("what,data,status,code", BAD_INPUTS, ids=[row[0] for row in BAD_INPUTS])
+@pytest.mark.parametrize("case,data,status,code", BAD_INPUTS, ids=[row[0] for row in BAD_INPUTS])
 def test_a_bad_frame_ends_the_session_after_the_acks_before_it(stream, what, data, status, code):
     with Session.append(stream) as session:
         session.send_frame(append_input([b"good"]))
@@ -152,7 +152,7 @@ def test_a_session_on_a_missing_stream_is_a_plain_404(basin):
 
 
 def test_full_batches_pipelined_reach_the_end(stream):
-    """More than any default window: backpressure must stall the writer, never the acks."""
+    """Sends more than any default window holds. Backpressure must stall the writer but never the acks."""
     batch = append_input([b"x" * ((1 << 20) - 8)])
     acked = []
 

@@ -16,7 +16,7 @@ class Events(raw_http.Conversation):
         return events
 
     def read_event(self):
-        """The fields of the next event, in order, or `None` at the end."""
+        """Returns the fields of the next event in order, or `None` at the end of the stream."""
         while "\n\n" not in self.text:
             chunk = self.read_chunk()
             if chunk is None:
@@ -46,7 +46,7 @@ def test_a_bounded_read_ends_with_done(stream):
         *batches, done = events.read_all()
     assert done == [("data", "[DONE]")]
     assert [name for name, _ in batches[0]] == ["event", "id", "data"]
-    assert sizes(batches)[-1][0] == "1,2,19", "last number, records and metered bytes so far"
+    assert sizes(batches)[-1][0] == "1,2,19", "the ID is the last sequence number, record count and metered bytes"
 
 
 def test_resume_goes_on_after_the_last_event_and_counts_on(stream):
@@ -118,7 +118,7 @@ def test_deleting_a_followed_stream_ends_with_an_error_event_and_no_done(stream)
         events.read_event()
         stream.send("DELETE")
         while (event := events.read_event())[0] in [("event", "ping"), ("event", "batch")]:
-            pass  # lite shows the trim that begins a deletion
+            pass  # s2-lite delivers the trim record that starts a deletion.
         assert event[0] == ("event", "error")
         assert json.loads(event[1][1])["code"] in ("stream_deletion_pending", "stream_not_found", "unavailable")
         assert events.read_event() is None

@@ -1,4 +1,4 @@
-"""TLS on the server's port: both protocols, reload, client certificates, and what comes without TLS."""
+"""Tests TLS on the API port: HTTP/1.1 and HTTP/2, certificate reload, client certificates, and plaintext requests."""
 
 import http.client
 import os
@@ -13,7 +13,7 @@ import pytest
 
 import millrace_process
 
-# What runs the shards makes no difference here: once is enough.
+# TLS does not depend on the I/O driver, so these tests run with only one.
 pytestmark = [
     pytest.mark.ours,
     pytest.mark.skipif(os.environ.get("MILLRACE_DRIVER") in ("glommio", "threads"), reason="the same with every driver"),
@@ -21,7 +21,7 @@ pytestmark = [
 
 
 def make_certificate(folder, name, signer=None):
-    """`(certificate, key)` for 127.0.0.1, signed by itself or by `signer`."""
+    """Returns `(certificate, key)` for 127.0.0.1. The certificate is signed by `signer`, or else self-signed."""
     cert, key = folder / f"{name}.crt", folder / f"{name}.key"
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
     command += ["-subj", f"/CN={name}", "-keyout", key, "-out", cert]
@@ -34,7 +34,9 @@ def make_certificate(folder, name, signer=None):
 
 
 class Tls(millrace_process.Millrace):
-    """A server that is looked at through TLS, with what its client trusts and shows."""
+    """A server that is accessed over TLS. `trust` is the client's CA file, and `client_cert` is its certificate and
+    key.
+    """
 
     def __init__(self, data, arguments, trust=None, shows=None):
         super().__init__(data, arguments=arguments)
@@ -64,7 +66,7 @@ class Tls(millrace_process.Millrace):
             return False
 
     def certificate(self):
-        """What the server shows now."""
+        """Returns the certificate that the server currently presents."""
         raw = socket.create_connection(("127.0.0.1", self.port), timeout=10)
         with self.context().wrap_socket(raw, server_hostname="127.0.0.1") as stream:
             return stream.getpeercert(binary_form=True)

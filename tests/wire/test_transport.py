@@ -1,4 +1,4 @@
-"""The port itself: health, methods, CORS, connections that misbehave, bodies that are too large, HTTP/2 by hand."""
+"""Tests the HTTP transport: health, methods, CORS, slow clients, oversized bodies and raw HTTP/2."""
 
 import socket
 import threading
@@ -9,7 +9,7 @@ import pytest
 import h2_by_hand
 import raw_http
 
-# A client that stalls in the middle of a request head, or of a body, is let go after this long at most.
+# Maximum time until the server disconnects a client that stalls in its request head or body.
 SLOW_CLIENT_SECONDS_MAX = 45
 
 
@@ -107,7 +107,7 @@ def test_a_chunked_unary_body(stream):
 
 @pytest.mark.ours
 def test_an_oversized_body_is_refused_before_it_is_read(stream):
-    """The head alone is sent: an answer can only mean that the length was looked at first."""
+    """Sends only the headers, so any response shows that the server checked the declared length first."""
     for size in [64 << 20, 1 << 40]:
         with raw_http.Conversation(stream.target, timeout=10) as conversation:
             conversation.send_head("POST", "/v1" + stream.path + "/records", {
@@ -117,7 +117,7 @@ def test_an_oversized_body_is_refused_before_it_is_read(stream):
 
 
 def test_an_endless_chunked_body_is_cut_off(stream):
-    """A server may read on for a while, so that the client sees the answer, but not for ever."""
+    """The server may keep reading for a while so that the client receives the response, but it must eventually stop."""
     sent = 0
     with raw_http.Conversation(stream.target, timeout=20) as conversation:
         conversation.send_head("POST", "/v1" + stream.path + "/records", {
@@ -129,7 +129,7 @@ def test_an_endless_chunked_body_is_cut_off(stream):
                 sent += 65536
         except OSError:
             pass
-    assert sent < 256 << 20, "the server swallows whatever comes"
+    assert sent < 256 << 20, "the server reads an unlimited amount of data"
 
 
 # ---------------------------------------------------------------- slow clients
@@ -146,7 +146,7 @@ SLOW_CLIENTS = {
 
 @pytest.fixture(scope="module")
 def slow_clients(target):
-    """Seconds until the server let go of each slow client, or `None`. All wait at the same time."""
+    """Runs all slow clients concurrently. Returns the seconds until each was disconnected, or `None` if it was not."""
     let_go = {}
 
     def wait(name, data):
@@ -178,7 +178,7 @@ def test_a_client_that_stalls_loses_its_connection(slow_clients, name):
     assert slow_clients[name] is not None, f"still connected after {SLOW_CLIENT_SECONDS_MAX} s"
 
 
-# ---------------------------------------------------------------- HTTP/2 by hand
+# ---------------------------------------------------------------- raw HTTP/2
 
 
 def test_h2_answers_pings_and_many_streams(target):

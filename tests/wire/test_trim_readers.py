@@ -1,4 +1,5 @@
-"""A trim and those who are reading: who had got to a record before the trim still gets it, who comes later does not."""
+"""Tests trims during reads. A reader that had reached a record before the trim still gets it; a later reader does not.
+"""
 
 import base64
 import json
@@ -29,7 +30,7 @@ def append(stream, *records):
 
 
 class Follower(threading.Thread):
-    """Reads from the start until it has seen `ended`; is there once it has seen `zero`."""
+    """Reads from the start until it receives `ended`. Sets `ready` when it receives `zero`."""
 
     def __init__(self, stream, kind):
         super().__init__(daemon=True)
@@ -60,7 +61,7 @@ class Follower(threading.Thread):
                 yield [record["body"].decode("latin1") for record in raw_http.read_batch(frame[1])["records"]]
 
     def texts(self):
-        """Bodies but for that of the trim."""
+        """Waits for the reader to finish and returns the received bodies, without that of the trim command."""
         self.join(30)
         return [body for body in self.seen if len(body) <= TEXTS_MAX]
 
@@ -71,7 +72,7 @@ def test_a_follower_gets_all_of_a_batch_that_trims_itself(stream, kind):
     followers = [Follower(stream, kind) for _ in range(3)]
     append(stream, "one", "two", command(b"trim", ALL), command(b"fence", b"ended"))
     seen = [record["seq_num"] for record in stream.read(seq_num=0).json()["records"]]
-    assert seen == [4], "whoever comes now sees the trim"
+    assert seen == [4], "a new reader must observe the trim"
     for follower in followers:
         assert follower.texts() == ["zero", "one", "two", "ended"]
 
@@ -97,5 +98,5 @@ def test_a_read_that_waits_gets_what_a_batch_trims(stream):
     append(stream, "one", command(b"trim", ALL))
     reader.join(30)
     assert answers[0].json()["records"][0]["body"] == "one"
-    assert stream.read(seq_num=1).json() == {"records": []}, "it begins before the tail, though nothing is left"
+    assert stream.read(seq_num=1).json() == {"records": []}, "a read before the tail is empty if all records are trimmed"
     assert stream.read(seq_num=3).status == 416

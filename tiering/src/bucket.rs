@@ -1,5 +1,7 @@
-//! The bucket: chunks as objects. All it takes of one is that an object is created once or not at all, that it can be read in parts as soon as it
-//! is there, and that it is listed.
+//! Object storage client.
+//!
+//! The tier requires three guarantees from a bucket: atomic create-if-absent (conditional PUT), range reads of an
+//! object as soon as it exists, and listings that include every existing object. [`Bucket::probe`] checks them.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -35,18 +37,18 @@ use crate::listing::CompleteListings;
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 
-/// What this process has asked of buckets, as they charge for it.
+/// Counters of billable object storage requests.
 #[derive(Debug)]
 pub struct Requests {
-    /// That create or list objects.
+    /// Number of PUT and LIST requests.
     pub writes: AtomicU64,
-    /// That read them.
+    /// Number of GET requests.
     pub reads: AtomicU64,
-    /// That were not made, since a disk had what was wanted.
+    /// Number of GET requests avoided by the disk cache.
     pub spared: AtomicU64,
 }
 
-/// Of all buckets.
+/// Request counters of this process, summed over all buckets.
 pub static REQUESTS: Requests =
     Requests { writes: AtomicU64::new(0), reads: AtomicU64::new(0), spared: AtomicU64::new(0) };
 
@@ -54,35 +56,37 @@ pub(crate) fn count(requests: &AtomicU64) {
     requests.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Where the objects of one log or cluster are.
+/// The object storage location (bucket and prefix, or directory) of one node or cluster.
 #[derive(Debug, Clone)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     usual: Arc<Usual>,
-    /// Where it is one.
+    /// Direct I/O access, if the bucket is a local directory.
     directory: Option<Arc<Directory>>,
-    /// How large objects are written there.
+    /// Paces the writes of large objects to `directory`.
     parts: Option<InParts>,
     monitor: Arc<Monitor>,
     gate: Option<Gate>,
 }
 
-/// Why a bucket is of no use.
+/// The reason why a bucket failed its checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unfit {
-    /// It could not be asked: it may be there later.
+    /// A request failed. A later check may succeed.
     Unreachable(String),
-    /// It does not do what the tier rests on.
+    /// The bucket violates a guarantee that the tier depends on.
     Lies(String),
 }
 
 impl Bucket {
-    /// The bucket that a URL names: `s3://bucket/prefix`, `gs://…`, `az://container/prefix` or `file:/directory`. Credentials, endpoints and
-    /// the like come from the environment, as each provider's own tools read it.
+    /// Opens the bucket at a URL: `s3://bucket/prefix`, `gs://…`, `az://container/prefix` or `file:/directory`.
+    ///
+    /// Credentials, endpoints and similar options come from each provider's standard environment variables.
     ///
     /// # Errors
-    /// When there can be no such bucket.
+    ///
+    /// Fails if the URL or the configuration is invalid, or if the directory cannot be used.
     pub fn open(text: &str) -> Result<Self, String> {
         Ok(Self { monitor: Arc::new(Monitor::new(text)), ..Self::connect(text)? })
     }
@@ -121,8 +125,8 @@ impl Bucket {
             return Self::in_directory(dir);
         }
         let url = Url::parse(text).map_err(|error| match text.starts_with(['/', '.']) {
-            true => format!("`{text}` is no URL: a directory is `file:{text}`"),
-            false => format!("`{text}` is no URL: {error}"),
+            true => format!("invalid bucket URL `{text}`: use `file:{text}` for a directory"),
+            false => format!("invalid bucket URL `{text}`: {error}"),
         })?;
         let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|error| error.to_string())?;
         let retry = retry();
@@ -146,34 +150,34 @@ impl Bucket {
                 .build()
                 .map(|store| Arc::new(store) as Arc<_>),
             ObjectStoreScheme::Local | ObjectStoreScheme::Memory | ObjectStoreScheme::Http | _ => {
-                return Err(format!("`{text}` is none of s3://, gs://, az:// and file:"));
+                return Err(format!("unsupported bucket URL `{text}`: use s3://, gs://, az:// or file:"));
             }
         };
         Ok(Self { prefix, ..Self::over(made.map_err(|error| told(&error))?) })
     }
 
-    /// The directory that a URL names, if it names one.
+    /// Returns the path of a `file:` URL, or `None` for any other URL.
     #[must_use]
     pub fn directory(text: &str) -> Option<&FilePath> {
         text.strip_prefix("file:").map(|dir| FilePath::new(dir.strip_prefix("//").unwrap_or(dir)))
     }
 
     fn in_directory(dir: &FilePath) -> Result<Self, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("the directory {} cannot be used: {error}", dir.display());
-        // Not those above it: what they are a part of may not be mounted.
+        let failed = |error: &dyn std::fmt::Display| format!("cannot use directory {}: {error}", dir.display());
+        // Do not create parent directories: a missing parent may mean that the volume is not mounted.
         if let Err(error) = std::fs::create_dir(dir)
             && error.kind() != ErrorKind::AlreadyExists
         {
             let is_lost = error.kind() == ErrorKind::NotFound;
-            return Err(if is_lost { failed(&"the one that it is to be in is not there") } else { failed(&error) });
+            return Err(if is_lost { failed(&"parent directory does not exist; mount the volume or create the parent directory") } else { failed(&error) });
         }
         let dir: PathBuf = dir.canonicalize().map_err(|error| failed(&error))?;
-        // What the log lets go of has to be on the disk.
+        // Objects must be durable, because the log releases records once they are in the tier.
         let store = LocalFileSystem::new_with_prefix(&dir).map_err(|error| failed(&error))?.with_fsync(true);
         Ok(Self { directory: Some(Directory::at(dir)), ..Self::over(Arc::new(store)) })
     }
 
-    /// Over any store, for tests.
+    /// Wraps an arbitrary object store. Intended for tests.
     #[must_use]
     pub fn over(store: Arc<dyn ObjectStore>) -> Self {
         Self {
@@ -187,19 +191,19 @@ impl Bucket {
         }
     }
 
-    /// The same, with large objects written so if it is a directory.
+    /// Returns the same bucket with paced writes of large objects. Only affects a directory.
     #[must_use]
     pub fn writing(&self, parts: InParts) -> Self {
         Self { parts: Some(parts), ..self.clone() }
     }
 
-    /// Whether it is a directory, which may be empty from one moment to the next, as one is whose disk is not mounted any more.
+    /// Returns true if the bucket is a directory. A directory can suddenly appear empty if its volume is unmounted.
     #[must_use]
     pub const fn is_directory(&self) -> bool {
         self.directory.is_some()
     }
 
-    /// Whether both are one bucket or directory, whatever their prefixes.
+    /// Returns true if both refer to the same bucket or directory, ignoring prefixes.
     #[must_use]
     pub fn is_same_as(&self, other: &Self) -> bool {
         self.store.to_string() == other.store.to_string()
@@ -209,10 +213,11 @@ impl Bucket {
         name.split('/').filter(|part| !part.is_empty()).fold(self.prefix.clone(), |path, part| path.join(part))
     }
 
-    /// Tries what the tier rests on, with a small object of this name that was never used.
+    /// Checks conditional PUT, range reads and listing, using a small test object. `name` must never have been used.
     ///
     /// # Errors
-    /// What failed.
+    ///
+    /// Returns the first check that failed.
     pub async fn probe(&self, name: &str) -> Result<(), Unfit> {
         let path = self.path(name);
         let unreachable = |operation, what: &str, error: &Error| {
@@ -220,55 +225,58 @@ impl Bucket {
             self.monitor.failed(operation, &reason);
             Unfit::Unreachable(reason)
         };
-        let lies = |what: &str| Err(Unfit::Lies(format!("{what} (tried with the object {path})")));
-        // Some look whether a name is taken and then write: that shows only when several come at once.
+        let lies = |what: &str| Err(Unfit::Lies(format!("{what} (test object: {path})")));
+        // Some stores check for the name and then write, non-atomically. Only concurrent writes reveal this.
         let race = |writer: u8| {
             let (store, path, object) = (Arc::clone(&self.store), path.clone(), [&b"millrace"[..], &[writer]].concat());
             async move { store.put_opts(&path, object.into(), PutMode::Create.into()).await }
         };
         let raced = (0..RACERS).map(race).collect::<JoinSet<_>>().join_all().await;
         let winners_count = raced.iter().filter(|created| created.is_ok()).count();
-        // One that was tried again may have found its own object.
+        // A retried request may have conflicted with its own first attempt.
         let is_there = |created: &Result<_, _>| matches!(created, Ok(_) | Err(Error::AlreadyExists { .. }));
         if let (false, Some(Err(error))) = (raced.iter().any(is_there), raced.first()) {
-            return Err(unreachable(Operation::Put, "an object cannot be created", error));
+            return Err(unreachable(Operation::Put, "cannot create an object", error));
         }
         let again = race(RACERS).await;
         let part = self.store.get_range(&path, 4..8).await;
         let listed = self.store.list_with_delimiter(Some(&self.path("probe"))).await;
-        // One that cannot be deleted is told of by the listing of a later look into the bucket.
+        // If the delete fails, a later listing of the bucket reports the leftover object.
         let _ = self.delete(name).await;
         match again {
             Err(Error::AlreadyExists { .. }) if winners_count > 1 => {
-                return lies("the bucket lets several create an object who come at once: two leaders could both store");
+                return lies("the object store does not enforce conditional PUT under concurrent writes, so two leaders \
+                 could write the same object");
             }
             Err(Error::AlreadyExists { .. }) => {}
             Ok(_) if winners_count == 0 => {
-                return Err(Unfit::Unreachable("creates got in each other's way".to_owned()));
+                return Err(Unfit::Unreachable("concurrent conditional PUTs all failed with conflicts".to_owned()));
             }
             Ok(_) => {
                 return lies(
-                    "the bucket creates an object though there is one of that name: two leaders could both store",
+                    "the object store ignores conditional PUT and overwrites existing objects, so two leaders \
+                     could write the same object",
                 );
             }
-            Err(error) => return Err(unreachable(Operation::Put, "an object cannot be created a second time", &error)),
+            Err(error) => return Err(unreachable(Operation::Put, "conditional PUT of an existing object failed unexpectedly", &error)),
         }
         match part {
             Ok(part) if part[..] == b"race"[..] => {}
-            Ok(_) => return lies("the bucket gives another part of an object than was asked for"),
-            Err(error) => return Err(unreachable(Operation::Get, "a part of an object cannot be read", &error)),
+            Ok(_) => return lies("the object store returned the wrong bytes for a range read"),
+            Err(error) => return Err(unreachable(Operation::Get, "cannot read a range of an object", &error)),
         }
         match listed {
             Ok(listed) if listed.objects.iter().any(|object| object.location == path) => Ok(()),
-            Ok(_) => lies("the bucket does not list an object that is there"),
-            Err(error) => Err(unreachable(Operation::List, "objects cannot be listed", &error)),
+            Ok(_) => lies("the object store omitted an existing object from a listing"),
+            Err(error) => Err(unreachable(Operation::List, "cannot list objects", &error)),
         }
     }
 
-    /// The chunks of a group that were stored at least so long ago, as the bucket's clock says.
+    /// Lists the chunks of a group that are at least `age` old, according to the bucket's modification times.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn chunks(&self, group: GroupId, age: Duration) -> Result<Vec<ChunkId>, Failure> {
         let objects = self.folder(&format!("{:08x}", group.0)).await?.objects;
         let before = SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
@@ -276,19 +284,21 @@ impl Bucket {
         Ok(old.filter_map(|object| chunk_of(object.location.filename()?)).collect())
     }
 
-    /// Objects of a group that are chunks by their names, with their sizes.
+    /// Lists the ID and size in bytes of every object of a group that has a chunk name.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn objects(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, Failure> {
         let objects = self.folder(&format!("{:08x}", group.0)).await?.objects;
         Ok(objects.iter().filter_map(|object| Some((chunk_of(object.location.filename()?)?, object.size))).collect())
     }
 
-    /// Opens a chunk of which only the object is known.
+    /// Opens a chunk given only its ID and object size, without an entry from the group's chunk list.
     ///
     /// # Errors
-    /// When it is damaged, or the bucket does not answer.
+    ///
+    /// Fails if the chunk is corrupt or the bucket is unavailable.
     pub async fn find_out(&self, group: GroupId, id: ChunkId, bytes: u64) -> Result<OpenChunk, Failure> {
         let name = name(group, id);
         if bytes == 0 {
@@ -305,7 +315,7 @@ impl Bucket {
         }
     }
 
-    /// Begins a catalog of a group: its object is there when all of it was written.
+    /// Starts the upload of a group's catalog. The object becomes visible only when the upload completes.
     #[must_use]
     pub fn write_catalog(&self, group: GroupId, index: u64, term: u64) -> BufWriter {
         count(&REQUESTS.writes);
@@ -313,25 +323,27 @@ impl Bucket {
         BufWriter::with_capacity(Arc::clone(&self.store), path, CATALOG_PART_BYTES)
     }
 
-    /// The groups that have catalogs, or notes.
+    /// Lists the groups that have catalogs or notes.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn groups(&self) -> Result<Vec<GroupId>, Failure> {
         let folders = self.folders(CATALOGS).await?;
         Ok(folders.iter().filter_map(|name| u32::from_str_radix(name, 16).ok().map(GroupId)).collect())
     }
 
-    /// The folders of a folder, by their names in it.
+    /// Lists the names of the subfolders of `folder`.
     pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>, Failure> {
         let name = |folder: &Path| Some(folder.parts().next_back()?.as_ref().to_owned());
         Ok(self.folder(folder).await?.common_prefixes.iter().filter_map(name).collect())
     }
 
-    /// The catalogs of a group, and what was noted of its streams; the newest first.
+    /// Lists the catalogs of a group and the notes about its streams, newest first.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn catalogs(&self, group: GroupId) -> Result<(Vec<Dated>, Vec<Dated>), Failure> {
         let folder = format!("{CATALOGS}/{:08x}", group.0);
         let age = |object: &ObjectMeta| SystemTime::now().duration_since(object.last_modified.into());
@@ -359,10 +371,11 @@ impl Bucket {
         create(self, &format!("{CONFIRMED}/{:08x}/{term:016x}", group.0), Bytes::new()).await
     }
 
-    /// The names of all objects, whatever they are.
+    /// Lists the names of all objects under the prefix, recursively.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn all(&self) -> Result<Vec<String>, Failure> {
         let below = |path: &Path| {
             let parts = path.prefix_match(&self.prefix)?;
@@ -377,7 +390,7 @@ impl Bucket {
         Ok(names)
     }
 
-    /// The objects of a folder by their names in it, with their sizes.
+    /// Lists the file name and size in bytes of each object in `folder`.
     pub(crate) async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, Failure> {
         let objects = self.folder(folder).await?.objects;
         Ok(objects.iter().filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
@@ -397,10 +410,11 @@ impl Bucket {
         Ok(listed)
     }
 
-    /// Whose the place is, and whose it was.
+    /// Returns the IDs of the current owner and all previous owners of this location.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn owners(&self) -> Result<Vec<String>, Failure> {
         let mut owners = Vec::new();
         for object in self.folder(OWNERS).await?.objects {
@@ -411,10 +425,11 @@ impl Bucket {
         Ok(owners)
     }
 
-    /// Whose the place is, and the how manieth owner that is.
+    /// Returns the generation number and ID of the current owner of this location, if any.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn owner(&self) -> Result<Option<(u32, String)>, Failure> {
         let objects = self.folder(OWNERS).await?.objects;
         let number = |object: &ObjectMeta| u32::from_str_radix(object.location.filename()?, 16).ok();
@@ -423,27 +438,31 @@ impl Bucket {
         Ok(Some((number, String::from_utf8_lossy(&owner).into_owned())))
     }
 
-    /// Becomes the owner of that number, unless somebody is it.
+    /// Registers `id` as the owner with generation `number`. Does nothing if that generation already has an owner.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn own(&self, number: u32, id: &str) -> Result<(), Failure> {
         self.put_new(&format!("{OWNERS}/{number:08x}"), id.to_owned().into()).await.map(drop)
     }
 
-    /// The name of this place: that of whoever came first. It goes along when all objects are copied.
+    /// Returns the ID of this location, after setting it to `new` if it has none. The ID is stored as an object, so a
+    /// copy of the bucket has the same ID.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn place(&self, new: &str) -> Result<String, Failure> {
         self.put_new(PLACE, new.to_owned().into()).await?;
         Ok(String::from_utf8_lossy(&self.whole(PLACE).await?).into_owned())
     }
 
-    /// Deletes an object. One that is not there is none that is missing.
+    /// Deletes an object. Succeeds if the object does not exist.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn delete(&self, name: &str) -> Result<(), Failure> {
         self.admit(Operation::Delete).await?;
         let deleted = match self.store.delete(&self.path(name)).await {
@@ -453,10 +472,11 @@ impl Bucket {
         self.monitor.record(Operation::Delete, deleted)
     }
 
-    /// Reads a part of an object.
+    /// Reads a byte range of an object.
     ///
     /// # Errors
-    /// When the bucket does not answer, or does not have it.
+    ///
+    /// Fails if the bucket is unavailable, or if the object is missing or too short.
     pub async fn part(&self, name: &str, range: Range<u64>) -> Result<Bytes, Failure> {
         let path = self.path(name);
         let read = || async {
@@ -471,7 +491,7 @@ impl Bucket {
         let bytes = self.usual.hedged(read).await;
         let bytes = self.monitor.record(Operation::Get, bytes.map_err(|error| failure(name, &error)))?;
         let is_whole = bytes.len() as u64 == range.end - range.start;
-        let short = || Failure::Lost(format!("{name}: it is shorter than it was"));
+        let short = || Failure::Lost(format!("{name}: object is shorter than expected"));
         if is_whole { Ok(bytes) } else { Err(short()) }
     }
 }
@@ -490,7 +510,7 @@ impl Sink for Bucket {
         let created = match self.store.put_opts(&self.path(name), object.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(Name::Free),
             Err(Error::AlreadyExists { .. }) => Ok(Name::Taken),
-            // A bucket that is not found may be made again, or be named rightly: nothing is lost by that.
+            // Even a missing bucket is retryable: the operator can recreate it or fix its name, and no data is lost.
             Err(error) => Err(Failure::NotNow(format!("{name}: {}", told(&error)))),
         };
         self.monitor.record(Operation::Put, created)
@@ -510,14 +530,14 @@ impl Sink for Bucket {
     }
 }
 
-/// What is read of a chunk at first, when only its object is known.
+/// Size of the first suffix read of a chunk whose tail size is unknown.
 const ENDS_BYTES: u64 = 256 << 10;
-/// So many create the object of a probe at once.
+/// Number of concurrent conditional PUTs in a probe.
 const RACERS: u8 = 4;
 const OWNERS: &str = "owner";
 const CONFIRMED: &str = "confirmed";
 const PLACE: &str = "place";
-/// A catalog that is larger goes in parts of this size.
+/// Part size of a catalog's multipart upload. Smaller catalogs use a single PUT.
 const CATALOG_PART_BYTES: usize = 8 << 20;
 
 fn failure(name: &str, error: &Error) -> Failure {
@@ -525,7 +545,7 @@ fn failure(name: &str, error: &Error) -> Failure {
     if matches!(error, Error::NotFound { .. }) { Failure::Lost(text) } else { Failure::NotNow(text) }
 }
 
-/// An error with what caused it: the outermost often says only that something went wrong.
+/// Formats an error with its chain of sources, because the outermost error is often too generic.
 fn told(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -539,7 +559,7 @@ fn told(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Readers wait, and whoever stores tries again anyway.
+/// Returns a short retry policy: readers are waiting, and uploaders have their own retry loop.
 fn retry() -> RetryConfig {
     let backoff =
         BackoffConfig { init_backoff: Duration::from_millis(50), max_backoff: Duration::from_secs(2), base: 2. };

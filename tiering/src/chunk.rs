@@ -1,12 +1,16 @@
-//! A chunk: frames of one group, by stream and number, and behind them a table that says where each stream's are. One object.
+//! The chunk format.
+//!
+//! A chunk is one object. It holds frames of one group, sorted by stream and sequence number, followed by an index
+//! table.
 //!
 //! ```text
-//! chunk   header 64 bytes | frames, byte for byte as in the log, in pages | table, as beside the log: blocks of 4 KiB, fences, footer
-//!         | directory of the pages
+//! chunk   header 64 bytes | frames, identical to those in the log, in pages
+//!         | table, in the local index format: 4 KiB blocks, fences, footer | page directory
 //! header  0 magic "MRCHUNK1" | 8 term u64 | 16 number u32 | 20 group u32 | 24 zeros | 60 crc u32 (over bytes 0..60)
 //! ```
-//! Rows of the table say where among the frames something is, and [`Pages`] where that is in the object. Frames of one stream lie
-//! together, so one range of them is a read.
+//!
+//! Table rows hold offsets into the uncompressed frames, and [`Pages`] maps those offsets to positions in the object.
+//! The frames of a stream are contiguous, so a read needs a single range.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,41 +21,43 @@ use table::{BLOCK_BYTES, Builder, FileId, NotAdded, Place, Row, Table, TableId, 
 
 use crate::pages::{Compression, Pages, PagesBuilder};
 
-/// Names a chunk among those of its group. A leader counts its own, and no two lead in one term: so a name is given once.
+/// Identifies a chunk within its group. IDs are unique because each term has at most one leader, which numbers its own
+/// chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId {
-    /// The term of the leader that made it.
+    /// The term of the leader that created the chunk.
     pub term: u64,
-    /// Which of its chunks.
+    /// The number of the chunk within that term.
     pub number: u32,
 }
 
-/// What a group keeps of a chunk.
+/// The metadata that a group stores for each chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its name.
+    /// The chunk's ID.
     pub id: ChunkId,
-    /// Bytes of the object.
+    /// Size of the object in bytes.
     pub bytes: u64,
-    /// Bytes of its frames, before they were compressed.
+    /// Uncompressed size of the frames in bytes.
     pub frames_bytes: u32,
-    /// How many of them end it that say what is in it.
+    /// Size in bytes of the metadata at the end of the object: fences, footer and page directory.
     pub tail_bytes: u32,
-    /// When the oldest and the youngest of its frames arrived, in seconds since the Unix epoch.
+    /// Arrival times of the oldest and the newest frame, in seconds since the Unix epoch.
     pub arrived_s: (u32, u32),
 }
 
-/// How chunks are made. Whoever reads one need not know.
+/// Options for building chunks. Readers do not need them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packing {
-    /// A chunk takes no more once it has so many bytes of frames.
+    /// A chunk is closed once it holds this many bytes of frames.
     pub chunk_bytes: usize,
-    /// Of its pages.
+    /// The compression of the pages.
     pub compression: Compression,
 }
 
 impl Packing {
-    /// A stream with so many bytes in a segment has chunks of its own: when they are trimmed, nothing of others keeps them or is written again.
+    /// Returns the number of bytes in a segment from which a stream gets dedicated chunks. When the stream is trimmed,
+    /// such chunks can be deleted without rewriting the records of other streams.
     #[must_use]
     pub const fn large_bytes(self) -> usize {
         self.chunk_bytes / 4
@@ -64,28 +70,28 @@ impl Default for Packing {
     }
 }
 
-/// Makes a chunk.
+/// Builds a chunk.
 #[derive(Debug)]
 pub struct ChunkBuilder {
     id: ChunkId,
     rows: Builder,
-    /// The last frames of one stream, which have no row yet.
+    /// The row for the latest frames. It is not in `rows` yet because it may still grow.
     open: Option<Row>,
     arrived_s: (u32, u32),
     pages: PagesBuilder,
 }
 
-/// A chunk of which it is known where everything is.
+/// A chunk whose table and page directory have been loaded.
 #[derive(Debug, Clone)]
 pub struct OpenChunk {
     chunk: Chunk,
-    /// What its rows say.
+    /// The chunk's index table.
     pub table: Arc<Table>,
     pages: Pages,
 }
 
 impl ChunkBuilder {
-    /// Begins a chunk of a group.
+    /// Starts an empty chunk for a group.
     #[must_use]
     pub fn new(group: GroupId, id: ChunkId, compression: Compression) -> Self {
         let rows = Builder::new(TableId(id.number.into()), 0);
@@ -93,10 +99,12 @@ impl ChunkBuilder {
         Self { id, rows, open: None, arrived_s: (u32::MAX, 0), pages }
     }
 
-    /// Adds a frame, or several: what a row would say of them alone, but for their place, and their bytes. They come by stream and number.
+    /// Adds one or more frames. `frame` describes them (its location is ignored), and `parts` holds their bytes. Frames
+    /// must be added in order of stream and sequence number.
     ///
     /// # Errors
-    /// When it does not belong behind the one before, or the chunk can have no more rows.
+    ///
+    /// Fails if the frame is out of order or the table is full.
     pub fn push(&mut self, frame: &Row, parts: &[&[u8]]) -> Result<(), NotAdded> {
         let place = Place { file: FileId(self.id.number.into()), offset: self.pages.frames_bytes() as u64 };
         match self.open.as_mut().and_then(|open| joined(open, frame)) {
@@ -111,21 +119,22 @@ impl ChunkBuilder {
         Ok(())
     }
 
-    /// About so many more bytes will come: what is there is not moved for them again and again.
+    /// Reserves capacity for about `bytes` more bytes, to avoid repeated reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         self.pages.reserve(bytes);
     }
 
-    /// Bytes of frames so far.
+    /// Returns the uncompressed size in bytes of the frames added so far.
     #[must_use]
     pub const fn frames_bytes(&self) -> usize {
         self.pages.frames_bytes()
     }
 
-    /// Ends it: what its group keeps, and the object. `None` when there is no frame in it.
+    /// Returns the chunk's metadata and object, or `None` if the chunk has no frames.
     ///
     /// # Errors
-    /// When it has no room for its last row.
+    ///
+    /// Fails if the table cannot accept the last row.
     pub fn finish(mut self) -> Result<Option<(Chunk, Vec<u8>)>, NotAdded> {
         self.open.take().map_or(Ok(()), |row| self.rows.push(&row))?;
         let blocks = self.rows.take();
@@ -140,8 +149,10 @@ impl ChunkBuilder {
     }
 }
 
-/// The row of both, if the frame goes on where the row ends and both are no more than a read takes at once. What stands for lost records has none,
-/// and a row of its own: another chunk may have them.
+/// Returns `row` extended by `frame`, if the frame continues the row and together they fit in [`ROW_BYTES`].
+///
+/// A placeholder for lost records contains no records and keeps a separate row, because another chunk may have those
+/// records.
 fn joined(row: &Row, frame: &Row) -> Option<Row> {
     let goes_on = row.key.is_of(frame.key.group, frame.key.stream) && row.end_seq_num == frame.key.first_seq_num;
     let bytes = row.span_bytes + frame.frames_bytes;
@@ -160,18 +171,19 @@ fn joined(row: &Row, frame: &Row) -> Option<Row> {
 }
 
 impl Chunk {
-    /// Where in it is what [`Chunk::open`] wants.
+    /// Returns the byte range of the object that [`Chunk::open`] needs.
     #[must_use]
     pub const fn tail(&self) -> Range<u64> {
         self.bytes.saturating_sub(self.tail_bytes as u64)..self.bytes
     }
 
-    /// Opens it.
+    /// Parses the table and page directory from the chunk's tail.
     ///
     /// # Errors
-    /// When the bytes are not those of its tail.
+    ///
+    /// Fails if `tail` is corrupt or belongs to another chunk.
     pub fn open(self, tail: &[u8]) -> Result<OpenChunk, Unreadable> {
-        let pages = Pages::read(tail)?.ok_or(Unreadable::Damaged("the directory of a chunk is cut off"))?;
+        let pages = Pages::read(tail)?.ok_or(Unreadable::Damaged("chunk page directory is truncated"))?;
         let table = Table::open(&tail[..tail.len() - pages.directory_len()])?;
         let bytes =
             HEADER_BYTES as u64 + pages.stored_bytes() + table.info().image_bytes() + pages.directory_len() as u64;
@@ -179,20 +191,22 @@ impl Chunk {
         if bytes == self.bytes && is_its_own {
             Ok(OpenChunk { chunk: self, table: Arc::new(table), pages })
         } else {
-            Err(Unreadable::Damaged("the table of a chunk is another one's"))
+            Err(Unreadable::Damaged("chunk table belongs to a different chunk"))
         }
     }
 }
 
 impl OpenChunk {
-    /// A chunk of which only its object is known: so many bytes, and the last of them. `None` when those are too few.
+    /// Opens a chunk given only its object size, `bytes`, and a suffix of the object, `end`. Returns `None` if a longer
+    /// suffix is needed.
     ///
     /// # Errors
-    /// When it is no chunk, or damaged.
+    ///
+    /// Fails if the object is corrupt or not a chunk.
     pub fn found(id: ChunkId, bytes: u64, end: &[u8]) -> Result<Option<Self>, Unreadable> {
         let has_more = (end.len() as u64) < bytes;
         let Some(pages) = Pages::read(end)? else {
-            return if has_more { Ok(None) } else { Err(Unreadable::Damaged("an object is too short for a chunk")) };
+            return if has_more { Ok(None) } else { Err(Unreadable::Damaged("object is too short to be a chunk")) };
         };
         let table = match Table::open(&end[..end.len() - pages.directory_len()]) {
             Ok(table) => table,
@@ -200,18 +214,18 @@ impl OpenChunk {
             Err(unreadable) => return Err(unreadable),
         };
         let tail_bytes = table.info().image_bytes() - table.info().tail_offset() + pages.directory_len() as u64;
-        let tail_bytes = u32::try_from(tail_bytes).map_err(|_| Unreadable::Damaged("a chunk has no such table"))?;
+        let tail_bytes = u32::try_from(tail_bytes).map_err(|_| Unreadable::Damaged("chunk table is too large"))?;
         let arrived_s = (table.summary().min_arrived_s, table.summary().max_arrived_s);
         Chunk { id, bytes, frames_bytes: pages.frames_bytes(), tail_bytes, arrived_s }.open(end).map(Some)
     }
 
-    /// What its group keeps of it.
+    /// Returns the chunk's metadata.
     #[must_use]
     pub const fn chunk(&self) -> &Chunk {
         &self.chunk
     }
 
-    /// Where a block of its table is.
+    /// Returns the byte range of a table block in the object.
     #[must_use]
     pub fn block(&self, number: u32) -> Range<u64> {
         let end = self.chunk.bytes - self.pages.directory_len() as u64;
@@ -219,17 +233,18 @@ impl OpenChunk {
         start..start + BLOCK_BYTES as u64
     }
 
-    /// Where a page of its frames is. `None` when it has fewer.
+    /// Returns the byte range of a page in the object, or `None` if there is no such page.
     #[must_use]
     pub fn page(&self, number: u64) -> Option<Range<u64>> {
         let place = self.pages.place(number)?;
         Some(HEADER_BYTES as u64 + place.start..HEADER_BYTES as u64 + place.end)
     }
 
-    /// The frames of a page, of what is stored there.
+    /// Decodes the stored bytes of a page into frames.
     ///
     /// # Errors
-    /// When it is damaged.
+    ///
+    /// Fails if the page is corrupt.
     pub fn unpack(&self, page: u64, stored: Bytes) -> Result<Bytes, Unreadable> {
         self.pages.unpack(page, stored)
     }
@@ -247,5 +262,5 @@ fn header(group: GroupId, id: ChunkId) -> [u8; HEADER_BYTES] {
 }
 
 const HEADER_BYTES: usize = 64;
-/// Frames of one stream get another row behind so many bytes.
+/// Maximum size of the frames that are merged into one row, which is the unit of a read.
 pub const ROW_BYTES: u32 = 256 << 10;

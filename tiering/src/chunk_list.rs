@@ -100,7 +100,7 @@ impl Extend<Chunk> for IndexedChunkList {
             if pages.last().is_none_or(|(_, page)| page.len() >= PAGE_CHUNKS) {
                 pages.push((pages.last().map_or(0, |(number, _)| number + 1), Arc::default()));
             }
-            let (number, page) = pages.last_mut().expect("a page with room was just ensured");
+            let (number, page) = pages.last_mut().expect("the last page exists and is not full");
             Arc::make_mut(page).push(chunk);
             self.page_numbers.insert(chunk.id, *number);
         }

@@ -1,4 +1,7 @@
-//! How objects come into buckets that do not always say what they have done, and when enough of these have them. Waits only for its [`Sink`].
+//! Idempotent conditional PUT, and quorum tracking for writes to several buckets.
+//!
+//! A failed PUT may still have created the object. A retry that finds the name taken therefore compares the contents.
+//! All I/O goes through a [`Sink`].
 
 use std::future::Future;
 
@@ -7,27 +10,29 @@ use model::mutation::planted;
 
 use crate::find::Failure;
 
-/// Who creates objects, each of them once.
+/// An object store that supports create-if-absent.
 pub trait Sink {
-    /// Creates an object unless its name is taken. After an error it may be there, or not.
+    /// Creates an object unless the name is taken. After an error, the object may or may not exist.
     fn put_new(&self, name: &str, object: Bytes) -> impl Future<Output = Result<Name, Failure>> + Send;
-    /// All of an object. One that is not there is [`Failure::Lost`].
+    /// Reads a whole object. Returns [`TierError::Lost`] if it does not exist.
     fn whole(&self, name: &str) -> impl Future<Output = Result<Bytes, Failure>> + Send;
 }
 
-/// What a create has found.
+/// The outcome of a conditional PUT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Name {
-    /// Nothing: now the object is there.
+    /// The name was unused, and the object was created.
     Free,
-    /// An object, or somebody who is creating one and may fail (S3's 409).
+    /// The object exists, or a concurrent PUT is in progress and may still fail (S3 status 409).
     Taken,
 }
 
-/// Creates an object. One that is there already, since an earlier attempt was not heard of, is as good if it is the same.
+/// Creates an object, with one retry. An existing object with the same contents counts as success, because the response
+/// to an earlier attempt may have been lost.
 ///
 /// # Errors
-/// When the bucket does not answer, or somebody else has used the name.
+///
+/// Fails if the bucket is unavailable or another writer has used the name.
 pub async fn create(sink: &(impl Sink + Sync), name: &str, object: Bytes) -> Result<(), Failure> {
     match attempt(sink, name, &object).await {
         Err(Failure::NotNow(_)) => attempt(sink, name, &object).await,
@@ -41,34 +46,36 @@ async fn attempt(sink: &(impl Sink + Sync), name: &str, object: &Bytes) -> Resul
     }
     match sink.whole(name).await {
         Ok(there) if planted!(there == *object, OwnCreateDisowned => false) => Ok(()),
-        Ok(_) => Err(Failure::Lost(format!("{name}: somebody else stores chunks in this place, too"))),
-        Err(Failure::Lost(_)) => Err(Failure::NotNow(format!("{name}: another create of it is under way"))),
+        Ok(_) => Err(Failure::Lost(format!("{name}: object exists with different contents; another node or cluster is writing chunks to this \
+         location"))),
+        Err(Failure::Lost(_)) => Err(Failure::NotNow(format!("{name}: a concurrent upload of this object is in progress"))),
         Err(failure @ Failure::NotNow(_)) => Err(failure),
     }
 }
 
-/// The same objects on their way into several buckets: most of these have to have all of them.
+/// Tracks the upload of a set of objects to several buckets, until a majority of the buckets has all of the objects.
 #[derive(Debug)]
 pub struct Quorum {
     objects_count: usize,
-    /// By bucket: how many it has.
+    /// Number of objects stored so far, per bucket.
     counts: Vec<usize>,
 }
 
 impl Quorum {
-    /// Of so many buckets, which have none of these objects yet.
+    /// Starts tracking `objects`, which no bucket has yet.
     #[must_use]
     pub fn new(buckets_count: usize, objects: &[(String, Bytes)]) -> Self {
         Self { objects_count: objects.len(), counts: vec![0; buckets_count] }
     }
 
-    /// The bucket at this position has one more.
+    /// Records that one more object was stored in the bucket with this index.
     pub fn created(&mut self, bucket: usize) {
         self.counts[bucket] += 1;
-        assert!(self.counts[bucket] <= self.objects_count, "each object comes to each bucket once");
+        assert!(self.counts[bucket] <= self.objects_count, "each object is stored at most once per bucket");
     }
 
-    /// Whether they outlive the loss of any bucket but a sole one.
+    /// Returns true if a majority of the buckets has every object. With several buckets, the objects then survive the
+    /// loss of any one.
     #[must_use]
     pub fn is_reached(&self) -> bool {
         let whole = self.counts.iter().filter(|count| **count == self.objects_count);

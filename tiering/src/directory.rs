@@ -1,7 +1,10 @@
-//! Large reads and writes of a bucket that is a directory go past the kernel's cache. Through it each byte is copied into a page that is cleared for it,
-//! which was more than half of all that the tier cost; and nobody finds it there again.
+//! Direct I/O for large reads and writes when the bucket is a local directory.
 //!
-//! Whatever cannot be done so is left to `object_store`, which also says why it fails. Its files and ours are the same.
+//! Buffered I/O copies every byte into a freshly zeroed page of the kernel's page cache. That accounted for more than
+//! half of the tier's cost, and the cached pages were not read again (ADR 0033).
+//!
+//! If direct I/O fails or does not apply, the caller falls back to `object_store`, which also reports the error. Both
+//! paths produce identical files.
 
 use std::fmt::{self, Debug, Formatter};
 use std::fs::{self, File};
@@ -18,15 +21,16 @@ use tokio::task::spawn_blocking;
 use crate::create::Name;
 use crate::pages::PAGE_LEN;
 
-/// One of them.
+/// A bucket directory, accessed with direct I/O.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
-    /// Memory of pages that nobody has any more: new memory would have to be cleared.
+    /// Pool of unused page buffers. Reuse avoids zeroing new memory.
     spare: Mutex<Vec<Vec<u8>>>,
 }
 
-/// Has so many bytes written, part after part, as large and as soon as it sees fit. All but the last are whole blocks.
+/// A callback that paces a large write. It receives the total length and a write function, and chooses the size and
+/// timing of each part. All parts but the last must be whole blocks.
 #[derive(Clone)]
 pub struct InParts(pub Arc<WriteAll>);
 
@@ -35,11 +39,11 @@ type WritePart<'a> = dyn FnMut(Range<usize>) -> io::Result<()> + 'a;
 
 impl Debug for InParts {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str("InParts")
+        f.write_str("WritePacer")
     }
 }
 
-/// Memory for a page, wherever that begins in a block.
+/// A pooled buffer that fits one page at any offset within a block.
 struct Buffer {
     bytes: Vec<u8>,
     home: Arc<Directory>,
@@ -50,7 +54,7 @@ impl Directory {
         Arc::new(Self { path, spare: Mutex::default() })
     }
 
-    /// A part of an object that is as long as a page.
+    /// Reads [`PAGE_LEN`] bytes of an object, starting at `start`. Returns `None` on any failure.
     pub(crate) async fn page(self: &Arc<Self>, name: &str, start: u64) -> Option<Bytes> {
         let (path, home) = (self.path.join(name), Arc::clone(self));
         let read = move || {
@@ -66,25 +70,26 @@ impl Directory {
         spawn_blocking(read).await.ok()?
     }
 
-    /// Creates an object durably, unless there is one of that name. `None` when nothing has happened.
+    /// Creates an object durably unless the name is taken. Returns `None` if nothing was created, in which case the
+    /// caller falls back to `object_store`.
     pub(crate) async fn create(&self, name: &str, object: &Bytes, parts: Option<InParts>) -> Option<io::Result<Name>> {
-        // Allocators give so much memory in whole pages.
+        // Allocators normally page-align buffers of this size.
         if object.len() < PAGE_LEN || !object.as_ptr().addr().is_multiple_of(BLOCK_BYTES) {
             return None;
         }
-        // `object_store` lists no file whose name ends so, and counts its own from 1.
+        // `object_store` omits names with such a suffix from listings, and numbers its own staging files from 1.
         let (path, staged, object) = (self.path.join(name), self.path.join(format!("{name}#0")), object.clone());
         let create = move || {
             let file = match File::options().write(true).create_new(true).custom_flags(DIRECT).open(&staged) {
                 Ok(file) => file,
                 Err(error) => {
-                    // A file system without direct IO says so when it has made the file.
+                    // A file system without direct I/O reports the error only after it has created the file.
                     let _ = (error.kind() == ErrorKind::InvalidInput).then(|| fs::remove_file(&staged));
                     return None;
                 }
             };
             let linked = write_all(file, &object, parts).and_then(|()| fs::hard_link(&staged, &path));
-            // What stays is in nobody's way.
+            // A leftover staging file is harmless.
             let _ = fs::remove_file(&staged);
             linked.ok().map(|()| sync_folder_of(&path).map(|()| Name::Free))
         };
@@ -108,7 +113,7 @@ fn write_all(mut file: File, object: &[u8], parts: Option<InParts>) -> io::Resul
 }
 
 fn sync_folder_of(path: &Path) -> io::Result<()> {
-    File::open(path.parent().expect("it is in the directory"))?.sync_all()
+    File::open(path.parent().expect("an object path has a parent directory"))?.sync_all()
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -128,16 +133,17 @@ impl Drop for Buffer {
 
 const DIRECT: i32 = OFlags::DIRECT.bits().cast_signed();
 const BLOCK_BYTES: usize = 4096;
-/// At once. An append to a log on the same device may have to wait for so much; a file system that is far away takes it in parts that are on their way together.
+/// Size of one write. A log append on the same device may have to wait for this much data, while a network file system
+/// splits it into parallel requests.
 const WRITE_BYTES: usize = 4 << 20;
-/// More are given back.
+/// Maximum number of pooled buffers. Further buffers are freed.
 const SPARE_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Two pages and some bytes, at the beginning of a block.
+    /// Returns a block-aligned object that is slightly longer than two pages.
     fn object(first: u8) -> Bytes {
         let bytes = Bytes::from_iter((first..251).cycle().take(2 * PAGE_LEN + 2 * BLOCK_BYTES));
         let at = bytes.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
@@ -146,10 +152,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_object_is_created_once_and_each_page_of_it_is_read() {
-        let folder = tempfile::tempdir().expect("there is room");
+        let folder = tempfile::tempdir().expect("temporary directory is created");
         if File::options().write(true).create_new(true).custom_flags(DIRECT).open(folder.path().join("probe")).is_err()
         {
-            return eprintln!("this file system has no direct IO");
+            return eprintln!("skipped: the file system does not support direct I/O");
         }
         let (directory, first) = (Directory::at(folder.path().to_owned()), object(0));
         let by_blocks = InParts(Arc::new(|bytes, write| {
@@ -159,12 +165,12 @@ mod tests {
         assert!(directory.create("a", &object(1), None).await.is_none(), "the name is taken");
         assert!(directory.create("no/folder", &first, None).await.is_none());
         assert!(directory.create("unaligned", &first.slice(1..), None).await.is_none());
-        assert_eq!(fs::read_dir(folder.path()).expect("it is there").count(), 2, "nothing else is left");
-        assert!(fs::read(folder.path().join("a")).expect("it is there") == first);
+        assert_eq!(fs::read_dir(folder.path()).expect("directory exists").count(), 2, "no staging files remain");
+        assert!(fs::read(folder.path().join("a")).expect("the file exists") == first);
         for start in [0, 64, BLOCK_BYTES, PAGE_LEN + 77] {
             assert!(directory.page("a", start as u64).await == Some(first.slice(start..start + PAGE_LEN)), "{start}");
         }
-        assert!(directory.page("a", PAGE_LEN as u64 + 78).await.is_none(), "it ends before");
+        assert!(directory.page("a", PAGE_LEN as u64 + 78).await.is_none(), "the range extends past the object");
         assert!(directory.page("b", 0).await.is_none());
     }
 }

@@ -1,7 +1,8 @@
-//! Parts of objects on a local disk, so that what many read, one after the other, is not asked of the bucket for each of them.
+//! Local disk cache for ranges of tier objects.
 //!
-//! The file is a ring: what is new takes the place of what is oldest. A part gets there when it comes from the bucket for the second time: whoever reads
-//! a stream from its beginning to its end, once, pushes out nothing. Nothing of it outlives the process.
+//! The cache avoids repeated bucket requests when many clients read the same records one after another. The file is a
+//! ring buffer with FIFO eviction. A range is admitted only when it is fetched for the second time, so a single scan of
+//! a stream evicts nothing. The contents do not survive a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,49 +21,50 @@ use crate::bucket::{REQUESTS, count};
 use crate::chunk::ChunkId;
 use crate::pages::PAGE_BYTES;
 
-/// A part of an object: which, and where it begins.
+/// Identifies a cached range by group, chunk and start offset in the object.
 pub(crate) type Part = (GroupId, ChunkId, u64);
 
-/// One file for a process.
+/// The disk cache. A process has one, backed by a single file.
 pub struct DiskCache {
-    /// Makes the file when it is wanted first.
+    /// Creates the file on first use.
     open: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
     file: OnceLock<Option<Arc<File>>>,
     ring: Mutex<Ring>,
-    /// Parts that came from the bucket lately.
+    /// Admission filter: the ranges that were recently fetched from the bucket.
     seen: Cache<Part, ()>,
-    /// Few are written at a time, and what comes meanwhile is not: the disk is there for other things.
+    /// Limits concurrent writes, to leave disk bandwidth for the log. A range that gets no permit is not cached.
     turns: Semaphore,
 }
 
 #[derive(Debug)]
 struct Ring {
     bytes_max: u64,
-    /// Small ones take as much memory as others.
+    /// Maximum number of entries. Bounds memory use, which is the same for small and large entries.
     parts_max: usize,
     places: BTreeMap<Part, Place>,
     order: VecDeque<(u64, Part)>,
-    /// The next place. It never falls: in the file it begins anew every `bytes_max`.
+    /// The next write position. It never decreases, and the file offset is this value modulo `bytes_max`.
     at: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Place {
     at: u64,
-    /// In the file.
+    /// Offset in the file.
     offset: u64,
     len: usize,
     crc: u32,
 }
 
 impl Ring {
-    /// Takes room for so many bytes from what is oldest. Returns the place, and where in the file it is; `None` when there never will be enough.
+    /// Allocates `len` bytes, evicting the oldest entries. Returns the ring position and the file offset, or `None` if
+    /// `len` exceeds the capacity.
     fn make_room(&mut self, len: usize) -> Option<(u64, u64)> {
         let (len, left) = (len as u64, self.bytes_max - self.at % self.bytes_max);
         if len > self.bytes_max {
             return None;
         }
-        // A part lies in one piece.
+        // An entry never wraps around the end of the file.
         let at = if len <= left { self.at } else { self.at + left };
         self.at = at + len;
         while let Some((oldest, part)) = self.order.front().copied()
@@ -78,7 +80,7 @@ impl Ring {
 }
 
 impl DiskCache {
-    /// One of so many bytes, in a file that `open` makes.
+    /// Creates a cache of `bytes_max` bytes. `open` creates its file on first use.
     #[must_use]
     pub fn new(bytes_max: u64, open: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(PAGES_MIN);
@@ -93,13 +95,13 @@ impl DiskCache {
         }
     }
 
-    /// Memory that one of so many bytes takes at most: where everything is, and what was seen.
+    /// Returns the maximum memory that a cache of `bytes_max` bytes uses for its index and admission filter.
     #[must_use]
     pub const fn memory_bytes(bytes_max: u64) -> u64 {
         bytes_max / PAGE_BYTES * MEMORY_PER_PAGE
     }
 
-    /// The part, if it is here.
+    /// Returns the cached range, if present.
     pub(crate) async fn get(&self, part: Part) -> Option<Bytes> {
         let place = self.ring().places.get(&part).copied()?;
         let file = Arc::clone(self.file.get()?.as_ref()?);
@@ -107,13 +109,13 @@ impl DiskCache {
             let mut bytes = vec![0; place.len];
             file.read_exact_at(&mut bytes, place.offset).map(|()| bytes)
         });
-        // Something else may have taken its place meanwhile.
+        // The entry may have been overwritten during the read.
         let bytes = read.await.ok()?.ok().filter(|bytes| crc32c::crc32c(bytes) == place.crc)?;
         count(&REQUESTS.spared);
         Some(bytes.into())
     }
 
-    /// A part has come from the bucket.
+    /// Records that a range was fetched from the bucket, and caches it if it was fetched before.
     pub(crate) fn came(self: &Arc<Self>, part: Part, bytes: &Bytes) {
         if self.seen.get(&part).is_none() {
             return self.seen.insert(part, ());
@@ -126,7 +128,7 @@ impl DiskCache {
         });
     }
 
-    /// What came was not what the bucket should have.
+    /// Removes a range whose contents turned out to be corrupt.
     pub(crate) fn forget(&self, part: Part) {
         self.ring().places.remove(&part);
         self.seen.remove(&part);
@@ -138,7 +140,7 @@ impl DiskCache {
         }
         let made = self.file.get_or_init(|| {
             let made = (self.open)().map(Arc::new);
-            made.inspect_err(|error| tracing::warn!("nothing of the tier is kept on disk: {error}")).ok()
+            made.inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
         });
         let (Some(file), Some((at, offset))) = (made, self.ring().make_room(bytes.len())) else { return };
         if file.write_all_at(bytes, offset).is_ok() {
@@ -159,15 +161,15 @@ impl fmt::Debug for DiskCache {
     }
 }
 
-/// Parts that are written at a time.
+/// Maximum number of concurrent cache writes.
 const TURNS: usize = 8;
-/// Even a small one has room for the parts of so many pages.
+/// Lower bound on the page count from which the entry limits are derived.
 const PAGES_MIN: usize = 16;
-/// So many parts are kept where a page as it was would fit: compressed ones are smaller.
+/// Maximum entries per uncompressed page of capacity. Compressed pages are smaller, so several can fit.
 const PARTS_PER_PAGE: usize = 4;
-/// And so many are remembered that came once.
+/// Admission filter entries per uncompressed page of capacity.
 const SEEN_PER_PAGE: usize = 4;
-/// Bytes of memory for all of these: 180 for each that is kept, and 70 for each that was seen.
+/// Bytes of memory per page of capacity: 180 for each cache entry and 70 for each admission filter entry.
 const MEMORY_PER_PAGE: u64 = 1000;
 
 #[cfg(test)]
@@ -190,7 +192,7 @@ mod tests {
             while cache.get(part(number)).await.is_none() {
                 tokio::task::yield_now().await;
             }
-            // A third of them fits, and what is read once takes no place.
+            // The three newest entries fit, and a range that is read only once is not admitted.
             cache.came(part(1000 + number), &bytes(number));
             for there in number.saturating_sub(2)..=number {
                 assert_eq!(cache.get(part(there)).await, Some(bytes(there)), "{there} of {number}");
@@ -210,7 +212,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_a_disk_it_has_nothing() {
-        let cache = Arc::new(DiskCache::new(1000, || Err(io::Error::other("it is full"))));
+        let cache = Arc::new(DiskCache::new(1000, || Err(io::Error::other("disk full"))));
         for _ in 0..3 {
             cache.came(part(1), &Bytes::from_static(b"x"));
             tokio::task::yield_now().await;

@@ -1,4 +1,6 @@
-//! Finds a stream's frames in the chunks of its group. Waits only for its [`Source`]; over one that has all at once, nothing waits.
+//! Lookup of a stream's frames in the chunks of its group.
+//!
+//! All I/O goes through a [`Source`]. With an in-memory source, the futures complete without suspending.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -15,18 +17,18 @@ use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::chunk_index::ChunkIndex;
 use crate::pages::PAGE_BYTES;
 
-/// Who has the bytes of a group's chunks.
+/// Read access to chunk objects.
 pub trait Source {
-    /// What is in a chunk.
+    /// Loads the table and page directory of a chunk.
     fn open(&self, group: GroupId, chunk: &Chunk) -> impl Future<Output = Result<OpenChunk, Failure>> + Send;
-    /// A part of its object.
+    /// Reads a byte range of a chunk's object.
     fn bytes(
         &self,
         group: GroupId,
         chunk: &Chunk,
         range: Range<u64>,
     ) -> impl Future<Output = Result<Bytes, Failure>> + Send;
-    /// A page of its frames.
+    /// Reads and decodes one page of a chunk's frames.
     fn page(&self, group: GroupId, open: &OpenChunk, number: u64) -> impl Future<Output = Result<Bytes, Failure>> + Send
     where
         Self: Sync,
@@ -35,7 +37,7 @@ pub trait Source {
     }
 }
 
-/// A page of frames, of what `stored` brings from the object.
+/// Fetches a page with `stored`, which reads a range of the object, and decodes the page.
 pub(crate) async fn unpacked<F: Future<Output = Result<Bytes, Failure>> + Send>(
     group: GroupId,
     open: &OpenChunk,
@@ -48,13 +50,14 @@ pub(crate) async fn unpacked<F: Future<Output = Result<Bytes, Failure>> + Send>(
 }
 
 fn lacks_frames(group: GroupId, open: &OpenChunk) -> Failure {
-    Failure::Lost(format!("{}: it has fewer frames than its table says", name(group, open.chunk().id)))
+    Failure::Lost(format!("{}: chunk table points past the end of the frames", name(group, open.chunk().id)))
 }
 
-/// Frames of a chunk, from one to another byte of them.
+/// Reads a byte range of a chunk's uncompressed frames.
 ///
 /// # Errors
-/// When they cannot be read.
+///
+/// Fails if a page cannot be read or the range is out of bounds.
 pub async fn frames<S: Source + Sync>(
     source: &S,
     group: GroupId,
@@ -71,7 +74,7 @@ pub async fn frames<S: Source + Sync>(
         if part.len() as u64 == range.end - range.start {
             return Ok(page.slice(part));
         }
-        // A table may say anything: no more is set aside than the chunk has.
+        // The range comes from an untrusted table, so cap the allocation at the size of the chunk.
         let bytes = (range.end - range.start).min(open.chunk().frames_bytes.into());
         all.reserve(usize::try_from(bytes).unwrap_or(0).saturating_sub(all.len()));
         all.extend_from_slice(&page[part]);
@@ -79,86 +82,87 @@ pub async fn frames<S: Source + Sync>(
     if all.len() as u64 == range.end - range.start { Ok(all.freeze()) } else { Err(lacks_frames(group, open)) }
 }
 
-/// The pages that have a range of frames.
+/// Returns the numbers of the pages that cover a byte range of frames.
 pub(crate) const fn pages_of(frames: &Range<u64>) -> Range<u64> {
     frames.start / PAGE_BYTES..frames.end.div_ceil(PAGE_BYTES)
 }
 
-/// Records that are wanted.
+/// A request to read records from the tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
     /// The stream's group.
     pub group: GroupId,
     /// The stream.
     pub stream: StreamId,
-    /// The first of them.
+    /// Sequence number of the first record to read.
     pub from_seq_num: u64,
-    /// About when it arrived, in seconds since the Unix epoch: there it is looked for first.
+    /// Approximate arrival time of that record, in seconds since the Unix epoch. The search starts with the chunks
+    /// nearest to this time.
     pub arrived_s: u32,
-    /// Frames of so many bytes will do; one that is larger comes whole.
+    /// Soft limit on the size of the result in bytes. A larger frame is returned whole.
     pub bytes_max: u32,
-    /// And those that have so many records.
+    /// Soft limit on the number of records in the result.
     pub records_max: u32,
 }
 
 impl Wanted {
-    /// A record of which nobody knows when it arrived, and as little else as can be.
+    /// Creates the smallest possible request for one record whose arrival time is unknown.
     #[must_use]
     pub const fn one(group: GroupId, stream: StreamId, seq_num: u64) -> Self {
         Self { group, stream, from_seq_num: seq_num, arrived_s: 0, bytes_max: 0, records_max: 1 }
     }
 }
 
-/// Frames of one stream, the first of which has the record that was wanted.
+/// The result of a tier read: frames of one stream, the first of which contains the requested record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// They themselves.
+    /// The encoded frames.
     pub frames: Bytes,
-    /// The number behind the last record.
+    /// The sequence number after the last record.
     pub end_seq_num: u64,
 }
 
-/// What a stream has in a chunk.
+/// The range of a stream's records that one chunk contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slice {
     /// The stream.
     pub stream: StreamId,
-    /// The number of its first record there.
+    /// Sequence number of the first record.
     pub first_seq_num: u64,
-    /// The number behind the last one.
+    /// The sequence number after the last record.
     pub end_seq_num: u64,
-    /// Bytes of them.
+    /// Size of the frames in bytes.
     pub bytes: u64,
 }
 
-/// Where such frames are.
+/// The location of the frames that satisfy a [`TierQuery`].
 #[derive(Debug, Clone)]
 pub struct Located {
-    /// The chunk that has them.
+    /// The chunk that contains the frames.
     pub open: OpenChunk,
-    /// Where among its frames.
+    /// Byte range within the chunk's uncompressed frames.
     pub range: Range<u64>,
-    /// The number behind the last record.
+    /// The sequence number after the last record.
     pub end_seq_num: u64,
 }
 
-/// The chunks of each group, as a process has heard of them.
+/// This process's view of the chunk list of each group.
 #[derive(Debug, Clone, Default)]
 pub struct Known(BTreeMap<GroupId, Arc<ChunkIndex>>);
 
-/// What becomes of the chunks of a group.
+/// An update to the chunk list of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It has these, and no others.
+    /// Replaces the whole list.
     All(Vec<Chunk>),
-    /// One more.
+    /// Adds a chunk.
     Put(Chunk),
-    /// These are gone.
+    /// Removes chunks.
     Dropped(Vec<ChunkId>),
 }
 
 impl Known {
-    /// Something becomes of the chunks of a group.
+    /// Applies an update to the chunk list of a group.
     pub fn apply(&mut self, group: GroupId, change: Change) {
         let chunks = Arc::make_mut(self.0.entry(group).or_default());
         match change {
@@ -171,19 +175,19 @@ impl Known {
         }
     }
 
-    /// Those of a group.
+    /// Returns the chunk list of a group, which is empty if the group is unknown.
     #[must_use]
     pub fn of(&self, group: GroupId) -> Arc<ChunkIndex> {
         self.0.get(&group).cloned().unwrap_or_default()
     }
 }
 
-/// Why there are no frames.
+/// The error of a tier operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The bucket does not answer as it should: the same may succeed later.
+    /// A transient failure, such as an unreachable bucket. A retry may succeed.
     NotNow(String),
-    /// It has something else than what was put there, or not any more.
+    /// A permanent failure: an object is missing or does not have the expected contents.
     Lost(String),
 }
 
@@ -197,20 +201,25 @@ impl fmt::Display for Failure {
 
 impl Error for Failure {}
 
-/// Reads records out of the chunks of their group.
+/// Reads records from the chunks of their group.
 ///
 /// # Errors
-/// When a chunk cannot be read, or none has them.
+///
+/// Fails if a chunk cannot be read or no chunk contains the first record.
 pub async fn find<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Found, Failure> {
     let Located { open, range, end_seq_num } = locate(source, chunks, wanted).await?;
     let frames = frames(source, wanted.group, &open, range).await?;
     Ok(Found { frames, end_seq_num })
 }
 
-/// Looks for records in the chunks of their group, nearest in time first, and of those the oldest: whoever reads on has seen it.
+/// Locates records in the chunks of their group.
+///
+/// Chunks are searched by distance from the arrival time. Ties go to the oldest chunk, which a sequential reader has
+/// already opened.
 ///
 /// # Errors
-/// When a chunk cannot be read, or none has them.
+///
+/// Fails if a chunk cannot be read or no chunk contains the first record.
 pub async fn locate<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: Wanted) -> Result<Located, Failure> {
     let (mut damaged, mut distant_count) = (None, 0);
     for (distance_s, chunk) in chunks.nearest(wanted.arrived_s) {
@@ -219,12 +228,12 @@ pub async fn locate<S: Source + Sync>(source: &S, chunks: &ChunkIndex, wanted: W
         }
         distant_count += usize::from(distance_s > 0);
         if distant_count > DISTANT_CHUNKS_MAX {
-            return Err(Failure::NotNow(format!("{} among the {DISTANT_CHUNKS_MAX} nearest in time", lost(wanted))));
+            return Err(Failure::NotNow(format!("{} (searched only the {DISTANT_CHUNKS_MAX} chunks nearest in time)", lost(wanted))));
         }
         match locate_in(source, chunk, wanted).await {
             Ok(Some(located)) => return Ok(located),
             Ok(None) => {}
-            // Another one of the same time may have them.
+            // Another chunk that covers the same time may contain the records.
             Err(failure @ Failure::Lost(_)) => drop(damaged.get_or_insert(failure)),
             Err(failure @ Failure::NotNow(_)) => return Err(failure),
         }
@@ -236,10 +245,11 @@ fn lost(Wanted { group, stream, from_seq_num, .. }: Wanted) -> Failure {
     Failure::Lost(format!("no chunk of group {} has record {from_seq_num} of stream {}", group.0, stream.0))
 }
 
-/// All rows of a chunk, in order.
+/// Reads all rows of a chunk's table, in key order.
 ///
 /// # Errors
-/// When the chunk cannot be read.
+///
+/// Fails if the chunk cannot be read.
 pub async fn rows_of<S: Source + Sync>(source: &S, (group, chunk): (GroupId, &Chunk)) -> Result<Vec<Row>, Failure> {
     let open = source.open(group, chunk).await?;
     let mut all = Union::new([open.table.clone()]);
@@ -254,10 +264,12 @@ pub async fn rows_of<S: Source + Sync>(source: &S, (group, chunk): (GroupId, &Ch
     }
 }
 
-/// What streams have in a chunk, behind one of them: `streams_max` of them, and whether there are more.
+/// Lists up to `streams_max` streams of a chunk, starting after the stream `after`. The flag is true if more streams
+/// follow.
 ///
 /// # Errors
-/// When the chunk cannot be read.
+///
+/// Fails if the chunk cannot be read.
 pub async fn streams_of<S: Source + Sync>(
     source: &S,
     (group, chunk): (GroupId, &Chunk),
@@ -290,7 +302,7 @@ pub async fn streams_of<S: Source + Sync>(
     }
 }
 
-/// The block that was fetched last, if it is this one.
+/// Returns the most recently fetched block if it is the block at `at`.
 fn held(fetched: &Option<(BlockAt, Block)>, at: BlockAt) -> Option<Block> {
     fetched.as_ref().filter(|(here, _)| *here == at).map(|(_, block)| block.clone())
 }
@@ -305,7 +317,7 @@ async fn block_of<S: Source + Sync>(
     open.table.block(at.block, &bytes).map_err(|what| Failure::Lost(format!("{}: {what}", name(group, chunk.id))))
 }
 
-/// The same in one chunk; `None` when it has none of them.
+/// Locates records in one chunk. Returns `None` if the chunk does not contain the first record.
 pub(crate) async fn locate_in<S: Source + Sync>(
     source: &S,
     chunk: &Chunk,
@@ -336,7 +348,7 @@ pub(crate) async fn locate_in<S: Source + Sync>(
     Ok(run.map(|Run { range, end_seq_num }| Located { open, range, end_seq_num }))
 }
 
-/// Rows that lie one behind the other.
+/// A run of contiguous rows.
 struct Run {
     range: Range<u64>,
     end_seq_num: u64,
@@ -361,27 +373,28 @@ impl Run {
     }
 }
 
-/// The chunk that an object of a group is, by the end of its name.
+/// Parses a chunk ID from the file name of an object.
 #[must_use]
 pub fn chunk_of(object: &str) -> Option<ChunkId> {
     let (term, number) = object.strip_suffix(".chunk")?.split_once('-')?;
     Some(ChunkId { term: u64::from_str_radix(term, 16).ok()?, number: u32::from_str_radix(number, 16).ok()? })
 }
 
-/// What a chunk is called in messages, and in a bucket.
+/// Returns the object name of a chunk, which messages also use.
 #[must_use]
 pub fn name(group: GroupId, ChunkId { term, number }: ChunkId) -> String {
     format!("{:08x}/{term:016x}-{number:08x}.chunk", group.0)
 }
 
-/// What the note of a group is called that goes with a chunk, and was made when this entry was the last one.
+/// Returns the object name of the note that accompanies a chunk. `index` is the group's last log index when the note
+/// was created.
 #[must_use]
 pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) -> String {
     format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}-{number:08x}", group.0)
 }
 
 /// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails as
-/// retriable, because an incomplete search does not prove that the record is lost.
+/// retryable, because an incomplete search does not establish that the record is lost.
 const DISTANT_CHUNKS_MAX: usize = 512;
 /// The folder of catalogs and notes.
 pub(crate) const CATALOGS: &str = "catalog";

@@ -32,7 +32,7 @@ impl Gate {
         let mut decision = self.0.subscribe();
         let decided = async { decision.wait_for(Option::is_some).await.ok().and_then(|decided| decided.clone()) };
         let decided = tokio::time::timeout(WAIT_MAX, decided).await.ok().flatten();
-        let undecided = || Err("it has not been probed and compared with the other nodes' buckets yet".to_owned());
+        let undecided = || Err("the startup probe and the comparison with the other nodes' buckets have not finished".to_owned());
         decided
             .unwrap_or_else(undecided)
             .map_err(|reason| Failure::NotNow(format!("the bucket is not in use: {reason}")))

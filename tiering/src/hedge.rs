@@ -1,5 +1,7 @@
-//! Hedged requests (Dean and Barroso, *The Tail at Scale*, 2013): of many reads of a bucket a few hang, and whoever waits for one of those is better off to
-//! ask again.
+//! Hedged requests.
+//!
+//! A small fraction of bucket reads stall. Sending a second request is then faster than waiting for the first. See Dean
+//! and Barroso, *The Tail at Scale*, 2013.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -9,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-/// How long a bucket takes to answer, in microseconds: the last answers count most.
+/// An exponentially weighted moving average of a bucket's response time, in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Usual(AtomicU64);
 
 impl Usual {
-    /// Asks, and once more when the answer takes far longer than usual. The first one counts.
+    /// Sends a request, and sends a second one if the first takes far longer than average. Returns the first response.
     pub(crate) async fn hedged<T, E, F: Future<Output = Result<T, E>>>(&self, ask: impl Fn() -> F) -> Result<T, E> {
         let (begun, usual_us) = (Instant::now(), self.0.load(Ordering::Relaxed));
         let mut first = pin!(ask());
@@ -32,18 +34,18 @@ impl Usual {
         };
         if answer.is_ok() {
             let took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-            // Answers that come at the same time may overwrite each other: it need not be exact.
+            // Concurrent updates may overwrite each other. The estimate need not be exact.
             self.0.store((usual_us * (WEIGHT - 1) + took_us) / WEIGHT, Ordering::Relaxed);
         }
         answer
     }
 }
 
-/// An answer is late when it takes so many times as long as usual,
+/// A request is hedged after this multiple of the average latency.
 const LATE: u64 = 5;
-/// and no sooner than this.
+/// Minimum delay before a request is hedged.
 const LATE_MIN: Duration = Duration::from_millis(200);
-/// The last answer counts as one of so many.
+/// The newest sample has a weight of 1/`WEIGHT` in the average.
 const WEIGHT: u64 = 16;
 
 #[cfg(test)]
@@ -62,7 +64,7 @@ mod tests {
             }
         };
         assert_eq!(usual.hedged(ask).await, Ok(1));
-        assert_eq!(usual.hedged(ask).await, Ok(2), "one that comes in time is not");
+        assert_eq!(usual.hedged(ask).await, Ok(2), "a fast request is not hedged");
         assert_eq!(asked.into_inner(), 3);
     }
 }

@@ -1,9 +1,9 @@
 //! The inventory of a tier: the catalogs and chunks from which a restore rebuilds each group.
 //!
-//! Listings are used to discover objects, never to prove that one is absent. Every catalog records the number of
+//! Listings are used to discover objects, never to establish that one is absent. Every catalog records the number of
 //! groups and names its chunks, so these are looked up by name even if a listing omits them.
 //!
-//! The functions here wait only for their [`Store`], so the simulator runs them unchanged.
+//! All I/O goes through an [`InventoryStore`], so the simulator runs these functions unchanged.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

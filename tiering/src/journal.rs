@@ -1,9 +1,13 @@
-//! A journal: the files of a log, kept in buckets. It is what makes the log of a storage class durable (ADR 0031).
+//! The journal: a write-ahead log in object storage.
+//!
+//! A journal stores the files of a log in buckets, which makes the log of a storage class durable (ADR 0031). It uses
+//! group commit:
 //!
 //! ```text
-//! writes gather -> one numbered object, which also says what files there are -> in most buckets -> durable
+//! batch of writes -> one numbered object, which also lists all files -> stored in a majority of buckets -> durable
 //! ```
-//! Promise: whoever opens it finds all that was committed, and whoever had it before commits nothing more.
+//!
+//! A new owner finds every committed write, and previous owners are fenced so that they cannot commit again.
 
 mod contents;
 mod fence;
@@ -30,29 +34,29 @@ use crate::find::Failure;
 use crate::progress;
 use crate::zones::Zones;
 
-/// Where a journal is.
+/// The buckets and the folder that hold a journal.
 #[derive(Debug)]
 pub struct Place {
     slots: Slots,
-    /// Has the files that are stored whole, for which no append waits.
+    /// The bucket for whole-file uploads. Appends never wait for these.
     home: Bucket,
     folder: String,
 }
 
-/// A journal, as its owner has it.
+/// An open journal, held by its current owner.
 #[derive(Debug)]
 pub struct Journal {
     place: Arc<Place>,
-    /// What the next object says.
+    /// The contents of the next object.
     contents: Contents,
-    /// Where that goes.
+    /// The slot of the next object.
     next: Slot,
     blobs_count: u64,
-    /// Blobs that only the objects before the next one name.
+    /// Blobs, with their sizes in bytes, that the next object no longer references. They are deleted after the commit.
     replaced: Vec<(Blob, u64)>,
 }
 
-/// A file that is in the bucket, and that no object names yet.
+/// A file that has been uploaded but is not yet referenced by a journal object.
 #[derive(Debug)]
 pub struct Uploaded {
     blob: Blob,
@@ -60,17 +64,18 @@ pub struct Uploaded {
 }
 
 impl Place {
-    /// The journal of this name, with its objects in `zones`.
+    /// Creates the location of the journal `name`, with journal objects in `zones` and whole files in `home`.
     #[must_use]
     pub fn new(name: &str, zones: Vec<Bucket>, home: Bucket) -> Self {
         let folder = format!("{JOURNALS}/{name}");
         Self { slots: Slots::new(Zones::new(zones), folder.clone()), home, folder }
     }
 
-    /// Whether anybody has ever opened it.
+    /// Returns true if the journal has ever been opened.
     ///
     /// # Errors
-    /// When the bucket does not answer.
+    ///
+    /// Fails if the bucket is unavailable.
     pub async fn is_begun(&self) -> Result<bool, Failure> {
         match self.home.whole(&self.begun()).await {
             Ok(_) => Ok(true),
@@ -87,14 +92,15 @@ impl Place {
         format!("{}/files", self.folder)
     }
 
-    /// The objects of a file that is stored whole, each with its place in the file.
+    /// Returns the object name and the file offset of each part of a blob.
     fn parts(&self, Blob { epoch, number }: Blob, bytes: u64) -> impl Iterator<Item = (String, u64)> + use<> {
         let folder = self.blobs();
         let name = move |part: u64| (format!("{folder}/{epoch:08x}-{number:016x}-{part:08x}"), part * PART_BYTES);
         (0..bytes.div_ceil(PART_BYTES)).map(name)
     }
 
-    /// Deletes objects while the owner goes on: slots of each zone, by its position, and parts. What stays, the next one finds.
+    /// Deletes objects in the background: the slots that `slots` returns for each zone index, and the blob parts in
+    /// `parts`. The next owner cleans up after any failure.
     fn delete(&self, slots: impl Fn(usize) -> Vec<Slot>, parts: Vec<String>) {
         let names = |at| slots(at).into_iter().map(|slot| self.slots.name(slot)).collect::<Vec<_>>();
         let zones = self.slots.buckets().iter().enumerate().map(|(at, bucket)| (bucket.clone(), names(at)));
@@ -118,11 +124,14 @@ impl Place {
 }
 
 impl Journal {
-    /// Takes a journal over, or begins it, and makes its files in `dir`, which is empty. `nonce` is a number that nobody else has. Blocks on the
-    /// files: it is for a thread that may.
+    /// Takes over a journal, or creates it, and restores its files into the empty directory `dir`.
+    ///
+    /// `nonce` must be unique to this caller. The function performs blocking file I/O, so it must run on a thread that
+    /// may block.
     ///
     /// # Errors
-    /// When too few buckets answer, somebody else is taking it over as well, or a part of it is lost.
+    ///
+    /// Fails if too few buckets respond, another node is taking over concurrently, or part of the journal is lost.
     pub async fn open(place: Arc<Place>, dir: &Path, nonce: u64) -> Result<Self, Failure> {
         let is_begun = place.is_begun().await?;
         let listed = place.slots.list().await?;
@@ -138,7 +147,8 @@ impl Journal {
         }
         let mut journal = Self::at(place, last.unwrap_or_default(), Slot::first(epoch));
         journal.fetch(dir, &listed).await?;
-        // The last object may be in one bucket only, and another owner might not find it: it counts as our first.
+        // The last object may exist in only one bucket, where a later owner could miss it. Commit it again as the first
+        // object of this epoch.
         journal.commit().await?;
         if !is_begun {
             create(&journal.place.home, &journal.place.begun(), Bytes::new()).await?;
@@ -151,23 +161,24 @@ impl Journal {
         Self { place, contents, next, blobs_count: 0, replaced: Vec::new() }
     }
 
-    /// There is a new file of so many bytes, which begins with `head`. The rest are zeros.
+    /// Adds a file of `bytes` bytes that starts with `head` and is otherwise zero.
     pub fn make(&mut self, name: String, bytes: u64, head: &Bytes) {
         let head = head.slice(..head.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
         self.keep(name, Kept::Written { bytes, head, since: None });
     }
 
-    /// A part of a file that was made is written, which was never written before.
+    /// Adds a write to the next commit. The range must never have been written before.
     ///
     /// # Panics
-    /// When there is no such file.
+    ///
+    /// Panics if the file was not added with [`Journal::create_file`].
     pub fn write(&mut self, name: String, offset: u64, bytes: Bytes) {
-        let Some(Kept::Written { since, .. }) = self.contents.files.get_mut(&name) else { panic!("{name} is made") };
+        let Some(Kept::Written { since, .. }) = self.contents.files.get_mut(&name) else { panic!("{name} was not created in the journal") };
         since.get_or_insert(self.contents.number);
         self.contents.writes.push(Write { name, offset, bytes });
     }
 
-    /// Stores a whole file, while commits go on. It must not change meanwhile.
+    /// Uploads a whole file, concurrently with commits. The file must not change during the upload.
     pub fn upload(&mut self, path: PathBuf) -> impl Future<Output = Result<Uploaded, Failure>> + use<> {
         self.blobs_count += 1;
         let (place, blob) = (Arc::clone(&self.place), Blob { epoch: self.next.epoch, number: self.blobs_count });
@@ -178,7 +189,7 @@ impl Journal {
             for (name, offset) in place.parts(blob, bytes) {
                 let file = Arc::clone(&file);
                 let read = move || {
-                    let mut part = vec![0; usize::try_from(PART_BYTES.min(bytes - offset)).expect("a part is small")];
+                    let mut part = vec![0; usize::try_from(PART_BYTES.min(bytes - offset)).expect("a part fits in memory")];
                     file.read_exact_at(&mut part, offset).map(|()| contents::sealed(part))
                 };
                 let part = spawn_blocking(read).await.map_err(|error| failed(&error))?;
@@ -189,12 +200,12 @@ impl Journal {
         }
     }
 
-    /// What was uploaded is the file of this name from now on.
+    /// Makes an uploaded file the contents of `name`.
     pub fn put(&mut self, name: String, Uploaded { blob, bytes }: Uploaded) {
         self.keep(name, Kept::Whole { bytes, blob });
     }
 
-    /// A file is needed no more.
+    /// Removes a file from the journal.
     pub fn remove(&mut self, name: &str) {
         if let Some(Kept::Whole { bytes, blob }) = self.contents.files.remove(name) {
             self.replaced.push((blob, bytes));
@@ -206,10 +217,11 @@ impl Journal {
         self.contents.files.insert(name, kept);
     }
 
-    /// Makes all durable that it was told.
+    /// Makes all changes since the last commit durable.
     ///
     /// # Errors
-    /// When that is not known to be so. The journal is of no more use then: it has to be opened again.
+    ///
+    /// Fails if the changes are not known to be durable. The journal must then be opened again before further use.
     pub async fn commit(&mut self) -> Result<(), Failure> {
         let unneeded = self.contents.trim();
         let object = self.contents.encode();
@@ -222,19 +234,21 @@ impl Journal {
         Ok(())
     }
 
-    /// Makes sure that nobody had taken it over when this was called. A commit does that as well.
+    /// Confirms that no other node had taken over the journal when this call started. A commit gives the same
+    /// guarantee.
     ///
     /// # Errors
-    /// When somebody has, or that cannot be found out.
+    ///
+    /// Fails if the journal was taken over or ownership cannot be determined.
     pub async fn confirm(&self) -> Result<(), Failure> {
         patiently(|| self.place.slots.find_free(self.next)).await
     }
 
-    /// Makes the files.
+    /// Restores the journal's files into `dir`.
     async fn fetch(&self, dir: &Path, listed: &Listed) -> Result<(), Failure> {
         let failed = |error: std::io::Error| Failure::NotNow(format!("{}: {error}", dir.display()));
         let write = |writes: &[Write]| {
-            // Those of files that are gone share objects with others.
+            // An object may also contain writes to files that have since been removed.
             let mut kept = writes.iter().filter(|write| self.contents.files.contains_key(&write.name));
             let each = |Write { name, offset, bytes }: &Write| {
                 File::options().write(true).open(dir.join(name))?.write_all_at(bytes, *offset)
@@ -273,11 +287,12 @@ impl Journal {
         }
     }
 
-    /// Deletes what earlier owners have left and nobody needs.
+    /// Deletes the unreferenced objects that earlier owners left behind.
     async fn delete_strays(&self, listed: &Listed) {
         let Self { place, contents, next, .. } = self;
         let needed: BTreeSet<_> = contents.earlier().collect();
-        // Each only where it was seen: another zone may have a fence of that name.
+        // Delete a slot only in the zones where it was listed as filled: another zone may have a fence with the same
+        // name.
         let strays =
             |zone| listed.filled_in(zone).filter(|slot| slot.epoch < next.epoch && !needed.contains(slot)).collect();
         let whole = contents.files.values().filter_map(|kept| match kept {
@@ -292,10 +307,10 @@ impl Journal {
     }
 }
 
-/// Something that a new owner reads.
+/// An object that a new owner must download.
 enum Wanted {
     Object(Slot),
-    /// Of the file with this name.
+    /// A part of a blob, to be written to the file `name` at `offset`.
     Part {
         object: String,
         name: String,
@@ -311,7 +326,7 @@ impl Wanted {
                 Self::Object(slot) => Ok(place.slots.read(slot, &lacking).await?.writes),
                 Self::Part { object, name, offset } => {
                     let bytes = contents::unsealed(&place.home.whole(&object).await?);
-                    let bytes = bytes.ok_or_else(|| Failure::Lost(format!("{object} is damaged")))?;
+                    let bytes = bytes.ok_or_else(|| Failure::Lost(format!("{object} is corrupt")))?;
                     Ok(vec![Write { name, offset, bytes }])
                 }
             }
@@ -319,9 +334,10 @@ impl Wanted {
     }
 }
 
-/// Retries `attempt` until it is decided or [`PATIENCE`] has passed. An attempt that makes progress is not interrupted.
+/// Retries `attempt` until it succeeds, fails permanently, or [`RETRY_TIMEOUT`] has passed. An attempt that makes
+/// progress is not interrupted.
 async fn patiently<F: Future<Output = Result<(), Failure>>>(attempt: impl Fn() -> F) -> Result<(), Failure> {
-    let (deadline, mut last) = (Instant::now() + PATIENCE, "too few buckets answer in time".to_owned());
+    let (deadline, mut last) = (Instant::now() + PATIENCE, "timed out waiting for a majority of the buckets".to_owned());
     while Instant::now() < deadline {
         match progress::timeout(PATIENCE, attempt()).await {
             Some(Err(Failure::NotNow(why))) => last = why,
@@ -334,18 +350,19 @@ async fn patiently<F: Future<Output = Result<(), Failure>>>(attempt: impl Fn() -
 }
 
 fn not_there(place: &Place) -> Failure {
-    Failure::Lost(format!("{} was begun in other buckets than these, or its objects are lost", place.folder))
+    Failure::Lost(format!("{} was created in other buckets, or its objects are lost; check the bucket URLs of the storage class", place.folder))
 }
 
-/// The folder that has all journals.
+/// The folder that contains all journals.
 pub const JOURNALS: &str = "journal";
-/// What opening has in memory at a time, but for the object that goes beyond it.
+/// Limit on the bytes being downloaded while a journal opens. One object may exceed the limit.
 pub const FETCH_BYTES_MAX: u64 = 32 << 20;
-/// Objects that are read at a time: most are small, and the class serves nobody meanwhile.
+/// Maximum concurrent downloads while a journal opens. Most objects are small, and the storage class is unavailable
+/// meanwhile.
 const FETCHES_MAX: usize = 64;
 const DELETES_MAX: usize = 8;
-/// A whole file is stored in objects of this size.
+/// Size of the objects into which a whole file is split.
 const PART_BYTES: u64 = 8 << 20;
-/// For so long whoever appends waits for buckets.
+/// Time for which an append waits for unavailable buckets.
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -1,8 +1,8 @@
-//! The tier: records that have left the logs of the nodes, as chunks in object storage.
+//! Tiered storage: records that have moved from the nodes' logs to chunks in object storage.
 //!
-//! A [`ChunkBuilder`] makes a chunk of the frames of one group, a [`Chunk`] is what the group keeps of it, [`find`] reads a stream's
-//! frames back out of whichever chunk has them. Whoever has the bytes of chunks is a [`Source`]: a bucket, or a simulated one.
-//! Frames are passed on byte for byte: what is in them is the engine's business.
+//! A [`ChunkBuilder`] builds a chunk from the frames of one group, and the group stores a [`Chunk`] as its metadata.
+//! [`find_frames`] reads a stream's frames from whichever chunk contains them, through a [`ChunkSource`] (a real or
+//! simulated bucket). Frames are opaque to this crate; only the engine decodes them.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Chunks in memory: what tests and the simulator have for a bucket. Nothing waits.
+//! An in-memory chunk store, which replaces the bucket in tests and in the simulator. All operations complete
+//! immediately.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,7 +14,7 @@ use table::Row;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::find::{Failure, Found, Known, Slice, Source, Wanted, find, frames, name, rows_of, streams_of};
 
-/// Objects.
+/// Chunk objects held in memory.
 #[derive(Debug, Clone, Default)]
 pub struct Memory(BTreeMap<(GroupId, ChunkId), Bytes>);
 
@@ -21,21 +22,23 @@ impl Memory {
     /// Stores an object.
     pub fn put(&mut self, group: GroupId, id: ChunkId, object: impl Into<Bytes>) {
         let before = self.0.insert((group, id), object.into());
-        assert!(before.is_none(), "{} is given to two chunks", name(group, id));
+        assert!(before.is_none(), "two chunks have the name {}", name(group, id));
     }
 
-    /// Looks for records in the chunks that are known.
+    /// Reads records from the registered chunks.
     ///
     /// # Errors
-    /// When no chunk has them.
+    ///
+    /// Fails if no chunk contains the first record.
     pub fn find(&self, known: &Known, wanted: Wanted) -> Result<Found, Failure> {
         at_once(find(self, &known.of(wanted.group), wanted))
     }
 
-    /// See [`streams_of`].
+    /// Lists the streams of a chunk. See [`list_streams`].
     ///
     /// # Errors
-    /// When the chunk is not there.
+    ///
+    /// Fails if the chunk is missing.
     pub fn streams_of(
         &self,
         chunk: (GroupId, &Chunk),
@@ -45,18 +48,20 @@ impl Memory {
         at_once(streams_of(self, chunk, after, streams_max))
     }
 
-    /// See [`rows_of`].
+    /// Reads the rows of a chunk. See [`read_rows`].
     ///
     /// # Errors
-    /// When the chunk is not there.
+    ///
+    /// Fails if the chunk is missing.
     pub fn rows_of(&self, chunk: (GroupId, &Chunk)) -> Result<Vec<Row>, Failure> {
         at_once(rows_of(self, chunk))
     }
 
-    /// All frames of a chunk.
+    /// Reads all frames of a chunk.
     ///
     /// # Errors
-    /// When the chunk is not there, or damaged.
+    ///
+    /// Fails if the chunk is missing or corrupt.
     pub fn frames_of(&self, (group, chunk): (GroupId, &Chunk)) -> Result<Bytes, Failure> {
         at_once(async {
             let open = self.open(group, chunk).await?;
@@ -64,26 +69,27 @@ impl Memory {
         })
     }
 
-    /// The names of all chunks of a group that are there, whoever knows of them.
+    /// Returns the IDs of all stored chunks of a group, including unreferenced ones.
     pub fn names_of(&self, group: GroupId) -> impl Iterator<Item = ChunkId> {
         self.objects().filter(move |(of, ..)| *of == group).map(|(_, id, _)| id)
     }
 
-    /// The same chunks, with their rows.
+    /// Returns all stored chunks of a group with their rows.
     ///
     /// # Errors
-    /// When one is damaged.
+    ///
+    /// Fails if a chunk is corrupt.
     pub fn chunks_of(&self, group: GroupId) -> Result<Vec<(Chunk, Vec<Row>)>, Failure> {
         let look = |id: ChunkId| {
             let object = &self.0[&(group, id)];
             let open = OpenChunk::found(id, object.len() as u64, object).ok().flatten();
-            let chunk = *open.ok_or_else(|| Failure::Lost(format!("{}: it is no chunk", name(group, id))))?.chunk();
+            let chunk = *open.ok_or_else(|| Failure::Lost(format!("{}: object is not a valid chunk", name(group, id))))?.chunk();
             Ok((chunk, self.rows_of((group, &chunk))?))
         };
         self.names_of(group).map(look).collect()
     }
 
-    /// Whether an object is there.
+    /// Returns true if the chunk is stored.
     #[must_use]
     pub fn has(&self, group: GroupId, id: ChunkId) -> bool {
         self.0.contains_key(&(group, id))
@@ -94,17 +100,18 @@ impl Memory {
         self.0.remove(&(group, id));
     }
 
-    /// All objects.
+    /// Iterates over all objects.
     pub fn objects(&self) -> impl Iterator<Item = (GroupId, ChunkId, &Bytes)> {
         self.0.iter().map(|((group, id), object)| (*group, *id, object))
     }
 
-    /// A part of an object.
+    /// Reads a byte range of an object.
     ///
     /// # Errors
-    /// When it is not there.
+    ///
+    /// Fails if the object is missing or too short.
     pub fn part(&self, group: GroupId, id: ChunkId, range: Range<u64>) -> Result<Bytes, Failure> {
-        let lost = || Failure::Lost(format!("{}: it is not there, or shorter than it was", name(group, id)));
+        let lost = || Failure::Lost(format!("{}: object is missing or shorter than expected", name(group, id)));
         let object = self.0.get(&(group, id)).ok_or_else(lost)?;
         let range = usize::try_from(range.start).ok().zip(usize::try_from(range.end).ok());
         let range = range.filter(|(start, end)| start <= end && *end <= object.len()).ok_or_else(lost)?;
@@ -112,14 +119,15 @@ impl Memory {
     }
 }
 
-/// What comes of something that waits for nothing.
+/// Returns the output of a future that completes on its first poll.
 ///
 /// # Panics
-/// When it does.
+///
+/// Panics if the future is pending.
 pub fn at_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
-        Poll::Pending => unreachable!("memory does not wait"),
+        Poll::Pending => unreachable!("in-memory operations never suspend"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Makes one chunk of several small ones, so that a group has few however slowly its records come.
+//! Chunk compaction. Merging small chunks keeps a group's chunk count low even when records arrive slowly.
 
 use std::cmp::Reverse;
 
@@ -11,12 +11,14 @@ use crate::find::{Failure, name};
 use crate::memory::Memory;
 use crate::pages::Compression;
 
-/// Makes a chunk that has all frames of these, as far as they are wanted. They come with their whole objects. What two of them have goes in once.
-/// `wanted_part` receives a row and all frames of its chunk, and returns the part of the row to keep.
-/// `is_whole` proves frames before they are copied.
+/// Merges chunks, given with their complete objects, into one chunk. Duplicate frames are written once.
+///
+/// `retain` receives a row and all frames of its chunk, and returns the part of the row to keep. `is_valid` verifies
+/// frames before they are copied.
 ///
 /// # Errors
-/// When one of them is damaged.
+///
+/// Fails if an input chunk is corrupt or no frames remain.
 pub fn merge(
     (group, id): (GroupId, ChunkId),
     compression: Compression,
@@ -33,7 +35,7 @@ pub fn merge(
         rows.extend(wanted.map(|row| (row, frames.len())));
         frames.push((chunk.id, all));
     }
-    // Of those that begin alike, the longest first: what ends before another one has no place in a table.
+    // Among rows with the same key, sort the longest first: a table cannot hold a row that ends before its predecessor.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
     let (mut merged, mut last) = (ChunkBuilder::new(group, id, compression), None::<Row>);
     for (row, from) in rows {
@@ -46,11 +48,11 @@ pub fn merge(
         let start = usize::try_from(row.place.offset).unwrap_or(usize::MAX);
         let part = frames.get(start..start.saturating_add(row.span_bytes as usize)).filter(|part| is_whole(part));
         let Some(part) = part else {
-            return Err(Failure::Lost(format!("{}: frames at {start} are damaged", name(group, *from))));
+            return Err(Failure::Lost(format!("{}: frames at offset {start} are corrupt", name(group, *from))));
         };
         merged.push(&row, &[part]).map_err(|error| Failure::Lost(error.to_string()))?;
         last = Some(row);
     }
     let made = merged.finish().map_err(|error| Failure::Lost(error.to_string()))?;
-    made.ok_or_else(|| Failure::Lost("there is nothing in any of these chunks".to_owned()))
+    made.ok_or_else(|| Failure::Lost("the chunks to merge contain no live records".to_owned()))
 }

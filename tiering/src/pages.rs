@@ -1,10 +1,13 @@
-//! The frames of a chunk, a page of them at a time: each is compressed by itself, so that a read needs no more than what is in its way.
+//! Page-wise compression of a chunk's frames.
+//!
+//! Each page is compressed independently, so a read decompresses only the pages that it needs.
 //!
 //! ```text
-//! pages     1 MiB of frames each, the last one what is left: as zstd, or as they are when that is hardly shorter
-//! directory bytes of each page in the object u32 | bytes of all frames u32 | crc u32 (over what comes before it)
+//! pages     1 MiB of frames each (the last may be shorter), as zstd, or raw if compression saves too little
+//! directory stored size of each page u32 | total size of the frames u32 | crc u32 (over the preceding fields)
 //! ```
-//! Whoever looks for frames counts them as they were before, from the first one on.
+//!
+//! Frame offsets always refer to the uncompressed data, counted from the first frame.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,30 +15,30 @@ use std::sync::Arc;
 use bytes::Bytes;
 use table::Unreadable;
 
-/// Bytes of frames in a page.
+/// Uncompressed size of a full page in bytes.
 pub const PAGE_BYTES: u64 = 1 << 20;
 
-/// Where the pages of a chunk are in its object.
+/// The page directory of a chunk: the position of each page in the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pages {
-    /// Where each of them ends, from the start of the first one on.
+    /// End offset of each stored page, relative to the start of the first page.
     ends: Arc<[u64]>,
     frames_bytes: u32,
 }
 
-/// Whether pages are compressed.
+/// The compression of a chunk's pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// None is.
+    /// Store all pages uncompressed.
     None,
-    /// Those that get shorter by it.
+    /// Compress with zstd each page that shrinks enough.
     Zstd,
 }
 
-/// Makes pages.
+/// Splits frames into pages and compresses them.
 #[derive(Debug)]
 pub(crate) struct PagesBuilder {
-    /// The object so far. The page that is not full yet ends it, as it is.
+    /// The object so far. It ends with the current page, which is still uncompressed.
     out: Vec<u8>,
     compression: Compression,
     frames_bytes: usize,
@@ -43,17 +46,17 @@ pub(crate) struct PagesBuilder {
 }
 
 impl PagesBuilder {
-    /// Puts pages behind what an object begins with.
+    /// Creates a builder that appends pages to `out`, the start of the object.
     pub(crate) const fn behind(out: Vec<u8>, compression: Compression) -> Self {
         Self { out, compression, frames_bytes: 0, directory: Vec::new() }
     }
 
-    /// Bytes of frames so far.
+    /// Returns the uncompressed size in bytes of the frames added so far.
     pub(crate) const fn frames_bytes(&self) -> usize {
         self.frames_bytes
     }
 
-    /// The object will have so many bytes.
+    /// Reserves capacity for an object with a total size of `bytes`.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.out.reserve_exact(bytes.saturating_sub(self.out.len()));
     }
@@ -70,7 +73,7 @@ impl PagesBuilder {
         }
     }
 
-    /// The last bytes are a page.
+    /// Finishes the page that consists of the last `len` bytes.
     fn close(&mut self, len: usize) {
         let start = self.out.len() - len;
         if let Some(packed) = self.compression.pack(&self.out[start..]) {
@@ -81,7 +84,7 @@ impl PagesBuilder {
         self.directory.extend_from_slice(&stored.to_le_bytes());
     }
 
-    /// The object so far, and the directory that is to end it.
+    /// Returns the object so far and the encoded directory, which belongs at the end of the object.
     pub(crate) fn finish(mut self) -> (Vec<u8>, Vec<u8>) {
         if !self.frames_bytes.is_multiple_of(PAGE_LEN) {
             self.close(self.frames_bytes % PAGE_LEN);
@@ -95,7 +98,7 @@ impl PagesBuilder {
 }
 
 impl Compression {
-    /// A page as it is stored, unless that is as it is.
+    /// Compresses a page. Returns `None` if the page should be stored uncompressed.
     fn pack(self, page: &[u8]) -> Option<Vec<u8>> {
         let mut zstd = match self {
             Self::Zstd => zstd::bulk::Compressor::new(ZSTD_LEVEL).ok()?,
@@ -104,7 +107,7 @@ impl Compression {
         let mut shorter = |bytes: &[u8]| {
             zstd.compress(bytes).ok().filter(|packed| packed.len() < bytes.len() - bytes.len() / SAVED_PART_MIN)
         };
-        // Much is sealed or compressed by whoever appends it. A few looks say so, in a small part of the time.
+        // Clients often encrypt or compress their records. A few samples detect this at a fraction of the cost.
         let mut samples = page.chunks(SAMPLED_BYTES).map(|part| &part[..part.len().min(SAMPLE_BYTES)]);
         let may_shrink = page.len() <= SAMPLED_BYTES || samples.any(|it| shorter(it).is_some());
         may_shrink.then(|| shorter(page)).flatten()
@@ -112,10 +115,11 @@ impl Compression {
 }
 
 impl Pages {
-    /// Reads the directory at the end of an object, of which this is the end. `None` when there is more of the directory.
+    /// Parses the directory from a suffix of an object. Returns `None` if the suffix is too short.
     ///
     /// # Errors
-    /// When it is none, or damaged.
+    ///
+    /// Fails if the directory is corrupt.
     pub(crate) fn read(end: &[u8]) -> Result<Option<Self>, Unreadable> {
         let Some((before, crc)) = end.split_last_chunk() else { return Ok(None) };
         let Some((lens, frames_bytes)) = before.split_last_chunk() else { return Ok(None) };
@@ -125,7 +129,7 @@ impl Pages {
             return Ok(None);
         };
         if crc32c::crc32c(&before[start..]) != u32::from_le_bytes(*crc) {
-            return Err(Unreadable::Damaged("the directory of a chunk is damaged"));
+            return Err(Unreadable::Damaged("chunk page directory is corrupt"));
         }
         let mut end = 0;
         let ends = lens[start..].as_chunks().0.iter().map(|len| {
@@ -135,33 +139,34 @@ impl Pages {
         Ok(Some(Self { ends: ends.collect(), frames_bytes }))
     }
 
-    /// Bytes of its directory.
+    /// Returns the encoded size of the directory in bytes.
     pub(crate) fn directory_len(&self) -> usize {
         4 * self.ends.len() + 8
     }
 
-    /// Bytes of all pages, as they are stored.
+    /// Returns the stored size of all pages in bytes.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.ends.last().copied().unwrap_or(0)
     }
 
-    /// Bytes of all frames.
+    /// Returns the uncompressed size of all frames in bytes.
     #[must_use]
     pub const fn frames_bytes(&self) -> u32 {
         self.frames_bytes
     }
 
-    /// Where a page is, from the start of the first one on. `None` when there is no such page.
+    /// Returns the byte range of a page relative to the first page, or `None` if there is no such page.
     pub(crate) fn place(&self, page: u64) -> Option<Range<u64>> {
         let page = usize::try_from(page).ok()?;
         let start = if page == 0 { 0 } else { *self.ends.get(page - 1)? };
         Some(start..*self.ends.get(page)?)
     }
 
-    /// The frames of a page, of what is stored of it.
+    /// Decodes the stored bytes of a page into frames.
     ///
     /// # Errors
-    /// When it is damaged.
+    ///
+    /// Fails if the page is corrupt.
     pub(crate) fn unpack(&self, page: u64, stored: Bytes) -> Result<Bytes, Unreadable> {
         let left = u64::from(self.frames_bytes).saturating_sub(page.saturating_mul(PAGE_BYTES)).min(PAGE_BYTES);
         let len = usize::try_from(left).expect("a page is 1 MiB");
@@ -169,18 +174,19 @@ impl Pages {
             return Ok(stored);
         }
         let frames = zstd::bulk::decompress(&stored, len).ok().filter(|frames| frames.len() == len);
-        frames.map(Bytes::from).ok_or(Unreadable::Damaged("a page of a chunk is damaged"))
+        frames.map(Bytes::from).ok_or(Unreadable::Damaged("chunk page is corrupt"))
     }
 }
 
 pub(crate) const PAGE_LEN: usize = 1 << 20;
-/// Whoever makes chunks shares the processors with whoever appends.
+/// A fast level, because chunk building competes with appends for CPU.
 const ZSTD_LEVEL: i32 = 1;
-/// A page that would lose no more than one byte in so many stays as it is: each read would pay for that little.
+/// A page stays uncompressed unless it shrinks by more than 1/`MIN_SAVING_DIVISOR`. A smaller saving is not worth
+/// decompressing on every read.
 const SAVED_PART_MIN: usize = 32;
-/// Of a page so many bytes are tried,
+/// Size of one compressibility sample.
 const SAMPLE_BYTES: usize = 16 << 10;
-/// in so many.
+/// Distance between the starts of two samples.
 const SAMPLED_BYTES: usize = 256 << 10;
 
 #[cfg(test)]
@@ -197,7 +203,7 @@ mod tests {
 
     fn unpacked(object: &[u8], pages: &Pages) -> Vec<u8> {
         let page = |number| {
-            let place = pages.place(number).expect("it is there");
+            let place = pages.place(number).expect("page exists");
             let stored =
                 &object[usize::try_from(place.start).expect("short")..usize::try_from(place.end).expect("short")];
             pages.unpack(number, Bytes::copy_from_slice(stored)).expect("intact")
@@ -218,7 +224,7 @@ mod tests {
         assert_eq!(Compression::None.pack(&text[..PAGE_LEN]), None);
         for (frames, bytes_max) in [(&text, text.len() / 50), (&noise, noise.len()), (&mixed, PAGE_LEN * 6 / 10)] {
             let (object, directory) = packed(&[frames]);
-            let pages = Pages::read(&directory).expect("intact").expect("all of it");
+            let pages = Pages::read(&directory).expect("intact").expect("complete");
             assert!(object.len() <= bytes_max && pages.stored_bytes() == object.len() as u64);
             assert!(unpacked(&object, &pages) == *frames);
             assert_eq!(pages.place(frames.len() as u64 / PAGE_BYTES + 1), None);
@@ -228,10 +234,10 @@ mod tests {
     #[test]
     fn what_is_damaged_is_no_page_and_no_directory() {
         let (object, mut directory) = packed(&[&[7; 3000]]);
-        let pages = Pages::read(&directory).expect("intact").expect("all of it");
+        let pages = Pages::read(&directory).expect("intact").expect("complete");
         assert!(pages.unpack(0, Bytes::from(vec![1; object.len()])).is_err());
         assert!(pages.unpack(1, Bytes::from(object)).is_err());
-        assert_eq!(Pages::read(&directory[4..]), Ok(None), "there is more of it");
+        assert_eq!(Pages::read(&directory[4..]), Ok(None), "the directory is incomplete");
         directory[1] ^= 1;
         assert!(Pages::read(&directory).is_err());
     }
@@ -241,13 +247,13 @@ mod tests {
         fn frames_come_back(parts in proptest::collection::vec((any::<u8>(), 0..2 * PAGE_LEN), 0..5)) {
             let parts: Vec<Vec<u8>> = parts.into_iter().map(|(byte, len)| vec![byte; len]).collect();
             let (object, directory) = packed(&parts.iter().map(|part| &part[..]).collect::<Vec<_>>());
-            let pages = Pages::read(&directory).expect("intact").expect("all of it");
+            let pages = Pages::read(&directory).expect("intact").expect("complete");
             prop_assert!(unpacked(&object, &pages) == parts.concat());
         }
 
         #[test]
         fn nothing_makes_it_panic(mut end in proptest::collection::vec(any::<u8>(), 0..64), pages in 0..16_u32, page: u64) {
-            // A fuzzer guesses neither of them.
+            // Random input would not contain a plausible size or a valid CRC, so supply both.
             let start = end.len().saturating_sub(4 * pages as usize);
             end.extend_from_slice(&(pages << 20).to_le_bytes());
             end.extend_from_slice(&crc32c::crc32c(&end[start..]).to_le_bytes());

@@ -1,6 +1,8 @@
-//! Who reads on and on, and what is to be read ahead of each. Decides only; the shelf reads.
+//! Read-ahead policy: detects sequential readers and decides how much to prefetch for each. `ReadCache` performs the
+//! I/O.
 //!
-//! Reads do not say whose they are. A reader is known by where he is: a read that begins within what another one has got, or right behind it, goes on with that.
+//! Reads carry no client identity, so a reader is recognized by its position. A read continues an earlier read if it
+//! starts inside or immediately after the range that the earlier read returned.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,12 +14,12 @@ use model::{GroupId, StreamId};
 use crate::chunk::ChunkId;
 use crate::find::Wanted;
 
-/// All who have read lately.
+/// Tracks the positions of recent readers.
 #[derive(Debug)]
 pub(crate) struct Readers {
-    /// By the number behind what each got last.
+    /// The last read of each reader, keyed by the sequence number after its last record.
     seen: BTreeMap<(GroupId, StreamId, u64), Seen>,
-    /// Those of them who have gone on: they share the memory for what is read ahead.
+    /// Number of sequential readers. They share the memory for read-ahead.
     going_count: usize,
     swept: Instant,
 }
@@ -30,26 +32,26 @@ struct Seen {
     reader: Reader,
 }
 
-/// One of them. Clones are the same.
+/// A shared handle to the read-ahead state of one reader.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reader(Arc<Mutex<Ahead>>);
 
-/// What is read ahead of a reader.
+/// The read-ahead state of one reader.
 #[derive(Debug, Default)]
 pub(crate) struct Ahead {
-    /// The chunk that he read last: nearly always it has what follows, too.
+    /// The chunk of the last read, which almost always contains the next records too.
     pub(crate) chunk: Option<ChunkId>,
     /// Bytes of frames returned to the reader so far.
     pub(crate) consumed_bytes: u64,
-    /// So many bytes are to be ahead of him. 0 until he has gone on once.
+    /// Size of the read-ahead window in bytes. Zero until the first sequential read.
     wanted_bytes: u64,
-    /// What is in memory or on its way, in order.
+    /// The ranges that are cached or being fetched, in order.
     runs: VecDeque<Run>,
-    /// Some are looked for.
+    /// True while a read-ahead task is running.
     is_busy: bool,
 }
 
-/// Frames that lie together.
+/// A contiguous range of frames.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Run {
     pub(crate) chunk: ChunkId,
@@ -57,11 +59,11 @@ pub(crate) struct Run {
     pub(crate) bytes: u64,
 }
 
-/// What is to be read ahead now. Whoever gets it says when he has [ended](Ahead::end).
+/// A range to prefetch. The receiver must call [`ReadAheadState::finish`] afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct More {
     pub(crate) from_seq_num: u64,
-    /// The chunk that has what comes before.
+    /// The chunk that contains the preceding records.
     pub(crate) after: ChunkId,
     pub(crate) bytes: u64,
 }
@@ -71,7 +73,7 @@ impl Readers {
         Self { seen: BTreeMap::new(), going_count: 0, swept: now }
     }
 
-    /// Who goes on with this read, if anybody does.
+    /// Returns the reader whose last read this query continues, if any.
     pub(crate) fn of(&self, wanted: Wanted) -> Option<Reader> {
         self.before(wanted).map(|(_, seen)| seen.reader.clone())
     }
@@ -82,7 +84,7 @@ impl Readers {
         next.filter(|(_, seen)| seen.from_seq_num < from_seq_num)
     }
 
-    /// A read has got these records. Returns how many go on reading.
+    /// Records that a read returned the sequence numbers `returned`. Returns the number of sequential readers.
     pub(crate) fn has_read(&mut self, now: Instant, wanted: Wanted, got: Range<u64>, reader: &Reader) -> usize {
         if now.saturating_duration_since(self.swept) >= IDLE {
             self.swept = now;
@@ -92,7 +94,7 @@ impl Readers {
         let before = self.before(wanted).map(|(key, _)| *key).and_then(|key| self.seen.remove(&key));
         self.going_count -= usize::from(before.as_ref().is_some_and(|seen| seen.has_gone_on));
         let key = (wanted.group, wanted.stream, got.end);
-        // Of two in one place the first is enough: the other one finds in memory what is read for him.
+        // Track only the first of two readers at the same position. The second benefits from the same prefetched pages.
         if self.seen.len() < READERS_MAX && !self.seen.contains_key(&key) {
             let has_gone_on = before.is_some();
             self.seen.insert(key, Seen { from_seq_num: got.start, at: now, has_gone_on, reader: reader.clone() });
@@ -109,12 +111,13 @@ impl Reader {
 }
 
 impl Ahead {
-    /// He has gone on, and got this. Returns what is to be read ahead, when that is due: twice as much each time, up to `bytes_max`.
+    /// Records a sequential read, and returns the range to prefetch if read-ahead is due. The window doubles each time,
+    /// up to `bytes_max`.
     pub(crate) fn has_read(&mut self, got: Run, bytes_max: u64) -> Option<More> {
         self.runs.retain(|run| run.end_seq_num > got.end_seq_num);
         let bytes: u64 = self.runs.iter().map(|run| run.bytes).sum();
         let wanted_bytes = (2 * self.wanted_bytes).clamp(AHEAD_BYTES_MIN.min(bytes_max), bytes_max);
-        // With so many readers that there is less for each, a page is best read when it is wanted.
+        // If many readers leave each less than one run, pages are better fetched on demand.
         if self.is_busy || bytes + RUN_BYTES > wanted_bytes {
             return None;
         }
@@ -123,23 +126,24 @@ impl Ahead {
         Some(More { from_seq_num: last.end_seq_num, after: last.chunk, bytes: wanted_bytes - bytes })
     }
 
-    /// More is on its way.
+    /// Records that a range is being fetched.
     pub(crate) fn push(&mut self, run: Run) {
         self.runs.push_back(run);
     }
 
-    /// That was all for now.
+    /// Records that the read-ahead task has finished.
     pub(crate) const fn end(&mut self) {
         self.is_busy = false;
     }
 }
 
-/// Read ahead at once, and counted as one. It is little: what comes at once keeps the processors busy at once, and then the reader waits.
+/// The unit of read-ahead. It is small because a large batch of pages saturates the CPUs on arrival and stalls the
+/// reader.
 pub(crate) const RUN_BYTES: u64 = 2 << 20;
 const AHEAD_BYTES_MIN: u64 = 4 << 20;
-/// Nothing is read ahead of more.
+/// Maximum number of tracked readers. Further readers get no read-ahead.
 const READERS_MAX: usize = 4096;
-/// Who reads nothing for so long may be forgotten, and is after twice as long.
+/// Interval of the expiry scan. An idle reader is forgotten after one to two intervals.
 const IDLE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -163,9 +167,9 @@ mod tests {
         };
         assert_eq!([read(0, 0..100), read(0, 5000..5100)], [(false, 0), (false, 0)]);
         assert_eq!([read(0, 100..200), read(0, 5100..5200)], [(true, 1), (true, 2)]);
-        assert_eq!(read(0, 170..300), (true, 2), "his answer had no room for all that he got");
-        assert_eq!(read(0, 170..250), (false, 2), "who reads the same again does not go on");
-        assert_eq!(read(9, 9000..9100), (false, 0), "the others have left");
+        assert_eq!(read(0, 170..300), (true, 2), "the previous response held only part of the frames");
+        assert_eq!(read(0, 170..250), (false, 2), "a repeated read is not sequential");
+        assert_eq!(read(9, 9000..9100), (false, 0), "idle readers have expired");
     }
 
     #[test]
@@ -175,13 +179,13 @@ mod tests {
         let mut read_to = |mib| {
             let more = ahead.has_read(run(mib), 16 << 20)?;
             let asked = more.from_seq_num..more.from_seq_num + (more.bytes >> 20);
-            assert_eq!(ahead.has_read(run(mib), 16 << 20), None, "one at a time");
+            assert_eq!(ahead.has_read(run(mib), 16 << 20), None, "only one read-ahead runs at a time");
             asked.clone().for_each(|mib| ahead.push(run(mib + 1)));
             ahead.end();
             Some(asked)
         };
         let asked = [2, 3, 4, 5, 6, 6].map(&mut read_to);
         assert_eq!(asked, [Some(2..6), Some(6..11), Some(11..20), None, Some(20..22), None]);
-        assert_eq!(Ahead::default().has_read(run(1), 1 << 20), None, "there is too little for each");
+        assert_eq!(Ahead::default().has_read(run(1), 1 << 20), None, "the window is smaller than one run");
     }
 }

@@ -1,6 +1,8 @@
-//! What a process reads of the tier: the chunks that groups have, and parts of them in memory. Who reads on and on finds the next parts there.
+//! The read cache of the tier, with read-ahead for sequential readers.
 //!
-//! What is kept has not been proved yet. When it turns out damaged it is forgotten and asked for once more: it may have been damaged on its way.
+//! The cache holds the chunk list of each group, and recently used chunk tables and pages. Data is cached before it is
+//! verified. If verification fails, the data is evicted and fetched once more, because it may have been corrupted in
+//! transit. See ADR 0030.
 
 use std::future::Future;
 use std::hash::Hash;
@@ -27,31 +29,31 @@ use crate::pages::PAGE_BYTES;
 use crate::progress::{self, Progress};
 use crate::readers::{More, RUN_BYTES, Reader, Readers, Run};
 
-/// One for all shards of a process.
+/// The tier's read cache, shared by all shards of a process.
 #[derive(Debug)]
 pub struct Shelf {
     bucket: Bucket,
     known: RwLock<Known>,
-    /// What is in chunks.
+    /// The tables and page directories of recently used chunks.
     open: Cache<(GroupId, ChunkId), OpenChunk, OpenBytes>,
-    /// Parts of them. Many who want the same wait for one request.
+    /// Pages and raw ranges of chunks. Concurrent misses for one key share a single request.
     pages: Cache<Page, Bytes, PageBytes>,
-    /// What came from the bucket more than once, if there is a disk for it.
+    /// Optional disk cache for ranges that were fetched more than once.
     disk: Option<Arc<DiskCache>>,
     readers: Mutex<Readers>,
-    /// Pages that are read ahead at a time, for all readers.
+    /// Limits the pages being prefetched concurrently, over all readers.
     ahead: Arc<Semaphore>,
     progress: Progress,
 }
 
-/// Something of a chunk.
+/// Identifies an entry of the page cache.
 type Page = (GroupId, ChunkId, Piece);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Piece {
-    /// A page of its frames.
+    /// A decoded page of frames, by page number.
     Frames(u64),
-    /// A part of its object, in [`PART_BYTES`] from its end.
+    /// A raw range of [`RAW_RANGE_BYTES`], numbered from the end of the object.
     Part(u64),
 }
 
@@ -74,7 +76,7 @@ impl Weighter<(GroupId, ChunkId), OpenChunk> for OpenBytes {
 }
 
 impl Shelf {
-    /// A shelf before a bucket, that keeps so many bytes of it in memory, and some on disk.
+    /// Creates a cache for `bucket` that uses up to `bytes_max` bytes of memory and, optionally, a disk cache.
     #[must_use]
     pub fn new(bucket: Bucket, bytes_max: u64, disk: Option<DiskCache>) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(16);
@@ -90,7 +92,7 @@ impl Shelf {
         }
     }
 
-    /// The bucket.
+    /// Returns the underlying bucket.
     #[must_use]
     pub const fn bucket(&self) -> &Bucket {
         &self.bucket
@@ -102,15 +104,16 @@ impl Shelf {
         &self.progress
     }
 
-    /// Something becomes of the chunks of a group.
+    /// Applies an update to the chunk list of a group.
     pub fn apply(&self, group: GroupId, change: Change) {
         self.known.write().unwrap_or_else(PoisonError::into_inner).apply(group, change);
     }
 
-    /// See [`streams_of`].
+    /// Lists the streams of a chunk. See [`list_streams`].
     ///
     /// # Errors
-    /// When the bucket does not answer, or does not have the chunk.
+    ///
+    /// Fails if the bucket is unavailable or the chunk is missing.
     pub async fn streams_of(
         &self,
         chunk: (GroupId, &Chunk),
@@ -120,10 +123,12 @@ impl Shelf {
         streams_of(self, chunk, after, streams_max).await.inspect_err(|_| self.forget_tables(chunk.0))
     }
 
-    /// Frames of a stream, as `prove` gives them unless they are damaged. Who has just read what comes before them gets what follows read ahead.
+    /// Reads frames of a stream and returns the output of `verify`, which returns `None` for corrupt frames. A
+    /// sequential read also starts read-ahead.
     ///
     /// # Errors
-    /// When the bucket does not answer, or does not have them.
+    ///
+    /// Fails if the bucket is unavailable, or if the records are missing or corrupt.
     pub async fn read<T>(self: &Arc<Self>, wanted: Wanted, prove: impl Fn(&Bytes) -> Option<T>) -> Result<T, Failure> {
         match self.read_once(wanted, &prove).await {
             Err(Failure::Lost(_)) => {
@@ -141,7 +146,7 @@ impl Shelf {
         let Located { open, range, .. } = &located;
         self.fetch(wanted.group, open, pages_of(range).skip(1));
         self.note(wanted, &located, known);
-        let damaged = || Failure::Lost(format!("{}: frames are damaged", name(wanted.group, open.chunk().id)));
+        let damaged = || Failure::Lost(format!("{}: frames are corrupt", name(wanted.group, open.chunk().id)));
         let read = frames(self.as_ref(), wanted.group, open, range.clone()).await;
         let read = read.and_then(|frames| prove(&frames).ok_or_else(damaged));
         if let Err(Failure::Lost(_)) = read {
@@ -150,7 +155,7 @@ impl Shelf {
         read
     }
 
-    /// Somebody reads this. If he is known, he goes on.
+    /// Records a read, and starts read-ahead if it continues the last read of a known reader.
     fn note(self: &Arc<Self>, wanted: Wanted, located: &Located, known: Option<Reader>) {
         let (goes_on, reader, got) = (known.is_some(), known.unwrap_or_default(), run_of(located));
         let count = self.readers().has_read(Instant::now(), wanted, wanted.from_seq_num..got.end_seq_num, &reader);
@@ -167,7 +172,7 @@ impl Shelf {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nobody says in which chunk something could not be looked up, and these parts are few.
+    /// Evicts all raw ranges of a group. The error does not identify the corrupt chunk, and there are few such ranges.
     fn forget_tables(&self, group: GroupId) {
         self.pages.retain(|(of, _, piece), _| *of != group || matches!(piece, Piece::Frames(_)));
     }
@@ -198,7 +203,7 @@ impl Shelf {
         let candidates: Vec<Chunk> = self.chunks(wanted.group).starting_at(first).take(count).copied().collect();
         for chunk in &candidates {
             match locate_in(self, chunk, wanted).await {
-                // One that is damaged does not have to be the one.
+                // A corrupt chunk is not necessarily the one that has the records.
                 Ok(None) | Err(Failure::Lost(_)) => {}
                 found @ (Ok(Some(_)) | Err(Failure::NotNow(_))) => return found,
             }
@@ -225,16 +230,16 @@ impl Shelf {
         }
     }
 
-    /// Has so many bytes in memory that follow, also where the stream goes on in another chunk.
+    /// Prefetches a range of a stream, continuing into later chunks if necessary.
     async fn read_ahead(self: Arc<Self>, wanted: Wanted, mut more: More, reader: Reader) {
         // Read-ahead is speculative: the stream may have no more records in the tier. Opening a chunk downloads
-        // `PART_BYTES`, so a search may cost as much as this reader has consumed so far.
+        // `RAW_RANGE_BYTES`, so a search may cost as much as this reader has consumed so far.
         let affordable = usize::try_from(reader.ahead().consumed_bytes / PART_BYTES).unwrap_or(usize::MAX);
         let chunks_max = 1 + affordable.min(AHEAD_CHUNKS_MAX);
         while more.bytes > 0 {
             let bytes_max = u32::try_from(more.bytes.min(RUN_BYTES)).expect("a run is short");
             let wanted = Wanted { from_seq_num: more.from_seq_num, bytes_max, records_max: u32::MAX, ..wanted };
-            // At its end there is nothing more.
+            // Stop at the end of the stream's tiered records.
             let Ok(Some(located)) = self.locate_from(more.after, chunks_max, wanted).await else { break };
             if !self.fetch(wanted.group, &located.open, pages_of(&located.range)) {
                 break;
@@ -247,8 +252,10 @@ impl Shelf {
         reader.ahead().end();
     }
 
-    /// Has pages come, and does not wait for them. False when there was no turn for one, which is then read when it is wanted: whoever jumps about would
-    /// have more and more on its way.
+    /// Starts fetching pages in the background.
+    ///
+    /// Returns false if the concurrency limit is reached, in which case the remaining pages are read on demand. Without
+    /// the limit, a client that seeks often could start an unbounded number of downloads.
     fn fetch(self: &Arc<Self>, group: GroupId, open: &OpenChunk, numbers: impl Iterator<Item = u64>) -> bool {
         let id = open.chunk().id;
         for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, Piece::Frames(*number)))) {
@@ -262,7 +269,7 @@ impl Shelf {
         true
     }
 
-    /// What is stored of a page of frames.
+    /// Reads the stored, possibly compressed, bytes of a page.
     async fn stored(&self, group: GroupId, chunk: &Chunk, place: Range<u64>) -> Result<Bytes, Failure> {
         if place.start < chunk.bytes.saturating_sub(PART_BYTES) {
             let part = (group, chunk.id, place.start);
@@ -275,11 +282,13 @@ impl Shelf {
             self.disk.iter().for_each(|disk| disk.came(part, &came));
             return Ok(came);
         }
-        // Of a small chunk all came with what is in it. As a copy: it is kept for longer than that.
+        // The page lies in the raw range that was fetched to open the chunk. Copy it, because the page stays cached
+        // longer than that range.
         Ok(Bytes::copy_from_slice(&self.bytes(group, chunk, place).await?))
     }
 
-    /// A part of an object, counted from its end: what says where its frames are is there, and comes with one or two of them.
+    /// Reads a raw range, numbered from the end of the object. The chunk's metadata is at the end, so one or two ranges
+    /// usually cover it.
     async fn part(&self, group: GroupId, chunk: &Chunk, number: u64) -> Result<Bytes, Failure> {
         let place = |parts: u64| chunk.bytes.saturating_sub(parts * PART_BYTES);
         let name = name(group, chunk.id);
@@ -292,8 +301,10 @@ const fn run_of(Located { open, range, end_seq_num }: &Located) -> Run {
     Run { chunk: open.chunk().id, end_seq_num: *end_seq_num, bytes: range.end - range.start }
 }
 
-/// What is read ahead is new, and wanted once or twice: half of the memory is for that. By itself the cache would leave it 3 %, and let go of it before
-/// anybody came.
+/// Creates a cache that reserves half of its capacity for new entries.
+///
+/// Prefetched pages are new and are used only once or twice. The library's default of 3% would evict them before they
+/// are read.
 fn cache_of<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
     count: usize,
     bytes_max: u64,
@@ -301,7 +312,7 @@ fn cache_of<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
 ) -> Cache<K, V, W> {
     let mut options = OptionsBuilder::new();
     options.shards(2).hot_allocation(0.5).estimated_items_capacity(count).weight_capacity(bytes_max);
-    let options = options.build().expect("it has what it needs");
+    let options = options.build().expect("all required cache options are set");
     Cache::with_options(options, weight, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }
 
@@ -339,15 +350,15 @@ impl Source for Shelf {
     }
 }
 
-/// Read at once of a bucket, to find out what is in a chunk.
+/// Size of one read of chunk metadata.
 const PART_BYTES: u64 = 256 << 10;
-/// What is known to be in chunks takes so small a part of the memory.
+/// Open chunks get 1/`TABLES_SHARE_DIVISOR` of the memory.
 const TABLES_PART: u64 = 8;
-/// On their way for all readers together.
+/// Maximum pages being prefetched concurrently, over all readers.
 const AHEAD_PAGES_MAX: usize = 64;
 /// The most later chunks that read-ahead searches for the continuation of a stream.
 const AHEAD_CHUNKS_MAX: usize = 32;
 /// A download that makes no progress for this long fails.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
-/// Ahead of one reader.
+/// Maximum read-ahead window of one reader.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;

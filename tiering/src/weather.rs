@@ -1,4 +1,4 @@
-//! An object store in memory that does what real ones do on a bad day, for tests.
+//! An in-memory object store with fault injection, for tests.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,42 +18,42 @@ use object_store::{
 
 use crate::bucket::Bucket;
 
-/// What becomes of a request.
+/// A fault to inject into a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,
-    /// 500 or 503, after the client's own attempts.
+    /// Status 500 or 503, after the client's own retries.
     Refused,
     /// The credentials have expired.
     Forbidden,
-    /// There is no such bucket.
+    /// The bucket does not exist.
     Gone,
-    /// It is never answered.
+    /// The request never completes.
     Hangs,
-    /// It is done, and the answer is lost.
+    /// The request takes effect, but the response is lost.
     Unheard,
-    /// 409: another create of that name seems to be under way.
+    /// Status 409: another PUT of the same name appears to be in progress.
     Conflict,
-    /// The condition of a create is not looked at.
+    /// The condition of a conditional PUT is ignored.
     Overwrites,
-    /// It is looked at, and some time later the object is written.
+    /// The condition is checked, but not atomically with the write.
     Races,
     /// The body ends early.
     Truncated,
-    /// All bytes of the body are others.
+    /// Every byte of the body is inverted.
     Garbled,
-    /// A list lacks what is new.
+    /// A listing omits recent objects.
     Stale,
 }
 
-/// The store.
+/// The fault-injecting store.
 #[derive(Debug, Default)]
 pub(crate) struct Weather {
     objects: InMemory,
-    /// Of the next requests, and of all behind them.
+    /// Faults for the next requests, and the fault for all later requests.
     faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
     reads_count: AtomicUsize,
-    /// Where requests take their time and fail by chance: what decides that.
+    /// The random generator's state, if random delays and faults are enabled.
     storm: Mutex<Option<u64>>,
 }
 
@@ -75,7 +75,8 @@ impl Weather {
         *self.storm.lock().unwrap() = seed;
     }
 
-    /// Lets a request of a storm take its time, which is long now and then, and says what becomes of it.
+    /// Applies a random delay, which is occasionally long, and returns a random fault. Does nothing unless random
+    /// faults are enabled.
     async fn gust(&self) -> Option<Fault> {
         let roll = {
             let mut storm = self.storm.lock().unwrap();
@@ -92,7 +93,7 @@ impl Weather {
         self.reads_count.load(Ordering::Relaxed)
     }
 
-    /// The fault of this request, unless it is not carried out at all.
+    /// Selects the fault for a request. Returns an error, or hangs, if the fault prevents the request from executing.
     async fn fault(&self, path: &Path) -> Result<Fault> {
         let gust = self.gust().await;
         let fault = {
@@ -101,7 +102,7 @@ impl Weather {
         };
         let (path, source) = (path.to_string(), format!("{fault:?}").into());
         match fault {
-            Fault::Refused => Err(Error::Generic { store: "weather", source }),
+            Fault::Refused => Err(Error::Generic { store: "faulty store", source }),
             Fault::Forbidden => Err(Error::PermissionDenied { path, source }),
             Fault::Gone => Err(Error::NotFound { path, source }),
             Fault::Conflict => Err(Error::AlreadyExists { path, source }),
@@ -126,7 +127,7 @@ impl ObjectStore for Weather {
             options.mode = PutMode::Overwrite;
         }
         let put = self.objects.put_opts(path, payload, options).await;
-        if fault == Fault::Unheard { Err(Error::Generic { store: "weather", source: "timed out".into() }) } else { put }
+        if fault == Fault::Unheard { Err(Error::Generic { store: "faulty store", source: "timed out".into() }) } else { put }
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
@@ -172,6 +173,6 @@ impl ObjectStore for Weather {
 
 impl fmt::Display for Weather {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("weather")
+        f.write_str("faulty store")
     }
 }

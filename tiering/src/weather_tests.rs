@@ -1,4 +1,4 @@
-//! Probes, creates, zones and reads on a bad day.
+//! Tests of bucket probes, conditional PUT, zone quorums and cached reads under injected faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,16 +30,16 @@ async fn a_probe_names_what_a_bucket_lies_about() {
     };
     assert_eq!(probe(Fault::None).await, Ok(()));
     for (fault, told) in [
-        (Fault::Overwrites, "though there is one of that name"),
-        (Fault::Races, "who come at once"),
-        (Fault::Garbled, "another part"),
-        (Fault::Stale, "does not list"),
+        (Fault::Overwrites, "ignores conditional PUT"),
+        (Fault::Races, "under concurrent writes"),
+        (Fault::Garbled, "wrong bytes"),
+        (Fault::Stale, "omitted an existing object"),
     ] {
         let found = probe(fault).await;
         assert!(matches!(&found, Err(Unfit::Lies(why)) if why.contains(told)), "{fault:?}: {found:?}");
     }
     for fault in [Fault::Refused, Fault::Forbidden, Fault::Gone, Fault::Unheard] {
-        assert!(matches!(probe(fault).await, Err(Unfit::Unreachable(_))), "{fault:?} may pass");
+        assert!(matches!(probe(fault).await, Err(Unfit::Unreachable(_))), "{fault:?} may be transient");
     }
 }
 
@@ -78,7 +78,7 @@ async fn two_of_three_zones_have_all_objects_of_what_is_acknowledged() {
     assert!(!is_acknowledged([half, half, &[]]).await);
 }
 
-/// A stream in one chunk of 32 MiB, each row of which is one byte again and again.
+/// Stores one stream in a single 32 MiB chunk. The frames of each row repeat one byte value.
 async fn shelf(disk: Option<DiskCache>) -> (Arc<Weather>, Arc<Shelf>) {
     let id = ChunkId { term: 1, number: 1 };
     let mut chunk = ChunkBuilder::new(GROUP, id, Compression::None);
@@ -115,7 +115,7 @@ async fn read(shelf: &Arc<Shelf>, seq_num: u64) -> Result<(), Failure> {
 #[tokio::test]
 async fn what_is_damaged_on_its_way_is_asked_for_again() {
     for fault in [Fault::Garbled, Fault::Truncated, Fault::Gone, Fault::Hangs] {
-        // What is in the chunk comes first, and then its frames.
+        // The first request reads the chunk's metadata, and the second reads its frames.
         for faults in [&[fault][..], &[Fault::None, fault]] {
             let (weather, shelf) = shelf(None).await;
             weather.next(faults);
@@ -145,7 +145,7 @@ async fn each_reader_of_a_stream_finds_his_next_pages_there_though_he_takes_litt
     for seq_num in [0, 64_000, 300, 64_300] {
         read(&shelf, seq_num).await.unwrap();
     }
-    // What is in the chunk, and four pages ahead of the one that each is in.
+    // One request for the metadata, and for each reader its current page and four prefetched pages.
     let all_have_come = async {
         while weather.reads_count() < 1 + 2 * 5 {
             tokio::task::yield_now().await;

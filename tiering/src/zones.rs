@@ -1,4 +1,5 @@
-//! The buckets of a storage class: one, or one in each of three zones. Nobody waits for the slowest of three.
+//! Quorum writes to the buckets of a storage class: one bucket, or one in each of three zones. A write never waits for
+//! the slowest of three.
 
 use std::sync::Arc;
 
@@ -11,31 +12,33 @@ use crate::create::{Quorum, create};
 use crate::find::Failure;
 use crate::progress;
 
-/// Buckets that get the same objects.
+/// A set of buckets that replicate the same objects.
 #[derive(Debug)]
 pub struct Zones {
     buckets: Vec<Bucket>,
-    /// For what is written to a zone for which nobody waits any more, in MiB.
+    /// Budget in MiB for uploads that continue after the quorum has been reached.
     late: Arc<Semaphore>,
 }
 
 impl Zones {
-    /// Of these.
+    /// Creates a set from `buckets`.
     #[must_use]
     pub fn new(buckets: Vec<Bucket>) -> Self {
         Self { buckets, late: Arc::new(Semaphore::new(LATE_MIB_MAX)) }
     }
 
-    /// All of them.
+    /// Returns all buckets.
     #[must_use]
     pub fn buckets(&self) -> &[Bucket] {
         &self.buckets
     }
 
-    /// Creates objects, and ends when most buckets have all of them. The others get them as well, unless they hang.
+    /// Creates objects, and returns when a majority of the buckets has all of them. The remaining uploads continue in
+    /// the background, within [`STRAGGLER_MIB_MAX`].
     ///
     /// # Errors
-    /// What the last one said that has failed.
+    ///
+    /// Returns the last failure if no majority is reached.
     pub async fn create(&self, objects: &[(String, Bytes)]) -> Result<(), Failure> {
         let mut creates = JoinSet::new();
         for (at, bucket) in self.buckets.iter().enumerate() {
@@ -45,7 +48,7 @@ impl Zones {
             }
         }
         let mut quorum = Quorum::new(self.buckets.len(), objects);
-        let mut failed = Failure::NotNow("no bucket has answered".to_owned());
+        let mut failed = Failure::NotNow("no bucket responded".to_owned());
         while !quorum.is_reached() {
             match creates.join_next().await {
                 Some(Ok(Ok(at))) => quorum.created(at),
@@ -65,5 +68,6 @@ impl Zones {
     }
 }
 
-/// What may be on its way to zones for which nobody waits any more. Of more they get nothing.
+/// Maximum MiB of uploads that continue after their quorum has been reached. Further uploads to the slow zone are
+/// cancelled.
 pub const LATE_MIB_MAX: usize = 64;

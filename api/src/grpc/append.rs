@@ -1,7 +1,8 @@
-//! What an append brings, and its answer. The batch's spans point into the message: its bodies are not copied.
+//! Zero-copy decoding of gRPC append requests, and encoding of their responses.
 //!
-//! An `AppendRecord` here differs from the one in `s2.v1` by its field numbers only. A batch wants its headers as fields
-//! with `s2.v1`'s number, so where there are headers their tags are rewritten, which costs a copy of the message.
+//! The spans of the batch point into the message, so record bodies are not copied. An `AppendRecord` in this package
+//! differs from `s2.v1` only in its field numbers. A batch needs headers with the `s2.v1` field number, so header tags
+//! are rewritten, which costs a copy of any message that has headers.
 
 use bytes::{Bytes, BytesMut};
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
@@ -16,21 +17,22 @@ use crate::proto::{self, AppendRecord};
 use crate::status::{ApiError, Code};
 use crate::{AppendAck, AppendConditions};
 
-/// What an `AppendRequest` or `AppendSessionRequest` says.
+/// A decoded `AppendRequest` or `AppendSessionRequest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppendInput {
-    /// Empty when it was left out.
+    /// The stream name, or an empty string if it was omitted.
     pub stream: String,
     /// The records.
     pub batch: Batch,
-    /// What must hold.
+    /// The preconditions of the append.
     pub conditions: AppendConditions,
 }
 
 /// Decodes an `AppendRequest` or `AppendSessionRequest`.
 ///
 /// # Errors
-/// 400 `bad_proto` when it is neither; 422 `invalid` when it breaks a limit.
+///
+/// 400 `bad_proto` if the message is malformed, or 422 `invalid` if it exceeds a limit.
 pub fn append_request(message: Bytes) -> Result<AppendInput, ApiError> {
     let Some(located) = Located::find(&message)? else { return regular(message) };
     let Located { stream, records, match_seq_num, fencing_token, header_tags } = located;
@@ -48,7 +50,7 @@ pub fn append_request(message: Bytes) -> Result<AppendInput, ApiError> {
     Ok(AppendInput { stream, batch: builder.finish()?, conditions })
 }
 
-/// An `AppendResponse` or `AppendSessionResponse`.
+/// Encodes an `AppendResponse` or `AppendSessionResponse`.
 #[must_use]
 pub fn append_response(ack: &AppendAck) -> Outgoing {
     Outgoing::of(&v1alpha::AppendResponse {
@@ -63,14 +65,14 @@ pub fn append_response(ack: &AppendAck) -> Outgoing {
     })
 }
 
-/// Where the parts of a message are.
+/// The positions of the fields within an append message.
 #[derive(Default)]
 struct Located {
     stream: Span,
     records: Vec<RecordAt>,
     match_seq_num: Option<u64>,
     fencing_token: Option<Span>,
-    /// Where the tags of headers stand.
+    /// Byte offsets of the header tags.
     header_tags: Vec<usize>,
 }
 
@@ -82,7 +84,8 @@ struct RecordAt {
 }
 
 impl Located {
-    /// `None` when the message is not as every encoder writes it: more than one input, or headers of a record apart.
+    /// Scans a message. Returns `None` for a valid but unusual encoding: several `input` fields, or non-adjacent
+    /// headers.
     fn find(message: &[u8]) -> Result<Option<Self>, ApiError> {
         let mut located = None;
         for field in Fields::new(message) {
@@ -104,7 +107,7 @@ impl Located {
         for field in Fields::new(input) {
             match field? {
                 (1, Value::Bytes(stream, start)) => located.stream = span(base + start, stream.len())?,
-                // What stands behind is not looked at.
+                // Stop at the limit without scanning the rest.
                 (2, Value::Bytes(..)) if located.records.len() == BATCH_RECORDS_MAX => {
                     return Err(invalid(TOO_MANY_RECORDS));
                 }
@@ -135,7 +138,7 @@ impl Located {
                         Some((_, end)) if *end == start => *end = fields.offset(),
                         Some(_) => return Ok(None),
                     }
-                    // A tag that takes more bytes than it must is no encoder's.
+                    // No real encoder pads a tag to several bytes, so leave that to the slow path.
                     if record[start] != HEADER {
                         return Ok(None);
                     }
@@ -162,7 +165,7 @@ fn retagged(message: Bytes, header_tags: &[usize]) -> Bytes {
     message.freeze()
 }
 
-/// Decodes into objects and encodes as `s2.v1`, whatever the order of the fields.
+/// The slow path, which accepts any field order: decodes with prost and re-encodes as `s2.v1`.
 fn regular(message: Bytes) -> Result<AppendInput, ApiError> {
     check_counts(&message)?;
     let request = v1alpha::AppendRequest::decode(message);
@@ -182,7 +185,7 @@ fn regular(message: Bytes) -> Result<AppendInput, ApiError> {
     Ok(AppendInput { stream: input.stream, batch, conditions })
 }
 
-/// Refuses more records and headers than a batch may have, before there is an object for each.
+/// Rejects a message with too many records or headers before prost allocates an object for each.
 fn check_counts(message: &[u8]) -> Result<(), ApiError> {
     let (mut records_count, mut metered_bytes) = (0, 0);
     let blocks = |message, wanted| {
@@ -217,9 +220,9 @@ fn span(start: usize, len: usize) -> Result<Span, ApiError> {
     Span::new(start, len).ok_or_else(|| invalid("record batch must not exceed 4 GiB"))
 }
 
-/// What a header counts at least: 2, and a name of one byte or a command.
+/// Minimum metered size of a header: 2 bytes of overhead, plus a one-byte name or a command.
 const HEADER_METERED_BYTES_MIN: u64 = 3;
-/// Tag of `AppendRecord.headers` here, and in `s2.v1`.
+/// The tag of `AppendRecord.headers` in this package. `V1_HEADER` is the tag in `s2.v1`.
 const HEADER: u8 = 0x0a;
 const V1_HEADER: u8 = 0x12;
 

@@ -1,4 +1,4 @@
-//! In-place decoding says what prost says.
+//! Checks that in-place decoding agrees with prost.
 
 use model::varint;
 use proptest::prelude::*;
@@ -100,13 +100,13 @@ fn what_is_wrong_is_told() {
         [out, bytes.to_vec()].concat()
     };
     let endless = |record: &[u8]| field(0x0a, &[&record.repeat(100_000)[..], &[0x12]].concat());
-    // Of a record whose headers do not stand in one run.
+    // One record with non-adjacent headers, which takes the slow path.
     let many_headers = field(0x0a, &field(0x12, &[&[0x0a, 0, 0x12, 0][..], &[0x0a, 0].repeat(500_000)].concat()));
     for (sent, text) in [
         (Bytes::new(), "input is missing"),
         (with(vec![], None), "must not be empty"),
         (with(vec![record(&[], "", None); 1001], None), "1000 records"),
-        // Behind the record too many nothing is looked at; so where an object of each would be made.
+        // Decoding stops at the first excess record, on both the fast and the slow path.
         (Bytes::from(endless(&[0x12, 0])), "1000 records"),
         (Bytes::from(endless(&[0x12, 7, 0x0a, 0, 0x12, 1, b'x', 0x0a, 0])), "1000 records"),
         (Bytes::from(many_headers), "metered size of 1 MiB"),
@@ -117,7 +117,7 @@ fn what_is_wrong_is_told() {
         (Bytes::from_static(b"\x08\x01"), "decode"),
     ] {
         let error = append_request(sent).expect_err(text);
-        assert!(error.body_json().contains(text), "{} should say {text}", error.body_json());
+        assert!(error.body_json().contains(text), "{} should contain {text}", error.body_json());
     }
 }
 

@@ -1,4 +1,4 @@
-//! Configurations and field masks (s2-wire.md 5.2, 5.4).
+//! Conversion of gRPC configurations and field masks.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use super::{invalid, v1alpha};
 use crate::status::ApiError;
 use v1alpha::stream_config::{DeleteOnEmpty, InfiniteRetention, RetentionPolicy as Retention, Timestamping};
 
-/// What is set for a stream.
+/// Decodes a stream configuration.
 ///
 /// # Errors
-/// 422 `invalid` when a value is out of range.
+///
+/// 422 `invalid` if a value is out of range.
 pub fn stream_config(config: Option<&v1alpha::StreamConfig>) -> Result<StreamConfig, ApiError> {
     let Some(config) = config else { return Ok(StreamConfig::default()) };
     Ok(StreamConfig {
@@ -32,10 +33,11 @@ pub fn stream_config(config: Option<&v1alpha::StreamConfig>) -> Result<StreamCon
     })
 }
 
-/// What is set for a basin. A cipher cannot be said here.
+/// Decodes a basin configuration. The gRPC package has no field for a cipher.
 ///
 /// # Errors
-/// 422 `invalid` when a value is out of range.
+///
+/// 422 `invalid` if a value is out of range.
 pub fn basin_config(config: Option<&v1alpha::BasinConfig>) -> Result<BasinConfig, ApiError> {
     let Some(config) = config else { return Ok(BasinConfig::default()) };
     let default = stream_config(config.default_stream_config.as_ref())?;
@@ -47,11 +49,14 @@ pub fn basin_config(config: Option<&v1alpha::BasinConfig>) -> Result<BasinConfig
     })
 }
 
-/// A change of a stream's configuration: the fields of `config` that `mask` names. One that is not there is reset. Without
-/// a mask, those that are there.
+/// Decodes a stream reconfiguration.
+///
+/// Each field named in `mask` takes its value from `config`, or is reset if `config` omits it. Without a mask, only the
+/// fields that `config` sets are changed.
 ///
 /// # Errors
-/// 422 `invalid` when a value is out of range or a path names nothing.
+///
+/// 422 `invalid` if a value is out of range or a path is unknown.
 pub fn stream_change(
     config: Option<&v1alpha::StreamConfig>,
     mask: Option<&[String]>,
@@ -65,10 +70,11 @@ pub fn stream_change(
     Ok(change)
 }
 
-/// The same of a basin's.
+/// Decodes a basin reconfiguration, with the same mask rules as [`stream_change`].
 ///
 /// # Errors
-/// As [`stream_change`].
+///
+/// The same as [`stream_change`].
 pub fn basin_change(
     config: Option<&v1alpha::BasinConfig>,
     mask: Option<&[String]>,
@@ -113,8 +119,10 @@ pub fn basin_change(
     Ok(change)
 }
 
-/// A stream's configuration as clients see it. A storage class and a retention are always there, those that count where
-/// none is set: so it was with the service of this package, and its released Python client stops where they are not.
+/// Converts a stream configuration for a response.
+///
+/// The storage class and retention policy are always present, with defaults if unset. S2's service for this package did
+/// the same, and its released Python client fails without them.
 #[must_use]
 pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
     let StreamConfig {
@@ -127,7 +135,7 @@ pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
     v1alpha::StreamConfig {
         storage_class: match storage_class.as_deref() {
             Some("standard") => v1alpha::StorageClass::Standard,
-            // Its default; and other classes are none of the package's.
+            // Express is the package's default, and the package has no value for other classes.
             Some(_) | None => v1alpha::StorageClass::Express,
         }
         .into(),
@@ -135,7 +143,7 @@ pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
             RetentionPolicy::AgeSecs(secs) => Retention::Age(secs),
             RetentionPolicy::Infinite => Retention::Infinite(InfiniteRetention {}),
         }),
-        // Also when nothing is set: S2's Go client looks into it unseen.
+        // Always present, because S2's Go client dereferences it without a nil check.
         timestamping: Some(Timestamping {
             mode: shown_mode(*timestamping_mode).into(),
             uncapped: *timestamping_uncapped,
@@ -144,7 +152,7 @@ pub fn shown_stream_config(config: &StreamConfig) -> v1alpha::StreamConfig {
     }
 }
 
-/// A basin's configuration as clients see it; what streams get by default is always there, too.
+/// Converts a basin configuration for a response. The default stream configuration is always present.
 #[must_use]
 pub fn shown_basin_config(config: &BasinConfig) -> v1alpha::BasinConfig {
     v1alpha::BasinConfig {
@@ -156,7 +164,7 @@ pub fn shown_basin_config(config: &BasinConfig) -> v1alpha::BasinConfig {
     }
 }
 
-/// Takes over the field of `config` that `field` names; `path` is what the client called it.
+/// Copies `field` from `config` into `change`. `path` is the client's full mask path, for error messages.
 fn mask_stream(
     change: &mut StreamReconfiguration,
     config: &StreamConfig,
@@ -200,9 +208,9 @@ fn set_or_clear<T>(value: Option<T>) -> Patch<T> {
 }
 
 fn no_such_path(path: &str) -> ApiError {
-    // A path is the client's own text; one that is long is not shown whole.
+    // The path is client input, so truncate it.
     let shown: String = path.chars().take(100).collect();
-    invalid(format!("mask: no field `{shown}` can be reconfigured"))
+    invalid(format!("mask: `{shown}` is not a reconfigurable field"))
 }
 
 fn storage_class(number: i32) -> Result<Option<Arc<str>>, ApiError> {

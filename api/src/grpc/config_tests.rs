@@ -1,4 +1,4 @@
-//! Configurations go both ways, and each path of a mask changes what it names.
+//! Tests of configuration round trips and field masks.
 
 use proptest::prelude::*;
 
@@ -50,7 +50,7 @@ fn what_is_not_set_is_shown_as_what_counts() {
     let shown = shown_stream_config(&StreamConfig { storage_class: Some("native".into()), ..StreamConfig::default() });
     assert_eq!(shown.storage_class(), v1alpha::StorageClass::Express);
     assert_eq!(shown.retention_policy, Some(Retention::Age(604_800)));
-    let basin = shown_basin_config(&BasinConfig::default()).default_stream_config.expect("it is always there");
+    let basin = shown_basin_config(&BasinConfig::default()).default_stream_config.expect("the default stream config is always present");
     assert_eq!(basin, shown);
 }
 

@@ -1,9 +1,10 @@
-//! Messages in a gRPC body.
+//! gRPC length-prefixed message framing.
 //!
 //! ```text
 //! flag: u8, 0 plain or 1 compressed | length: u32, big endian | message
 //! ```
-//! A message that lies in one chunk of the body is handed on without a copy.
+//!
+//! A message that lies within one chunk of the body is returned without copying.
 
 use bytes::Bytes;
 
@@ -11,14 +12,17 @@ use crate::compression::{Compression, Compressor, Decompressor};
 use crate::cut::Cutter;
 use crate::status::{ApiError, Code};
 
-/// Largest message from a client, as it is and decompressed, in bytes: a full batch with room for what its metered size
-/// does not count. A larger one is refused before it is read.
+/// Maximum size in bytes of a client's message, both on the wire and decompressed.
+///
+/// It fits a full batch plus the overhead that metering does not count. A larger message is rejected before it is read.
 pub const MESSAGE_BYTES_MAX: usize = 2 << 20;
-/// Bytes before a message.
+/// Size in bytes of the prefix before each message.
 pub const HEAD_BYTES: usize = 5;
 
-/// Cuts a body that arrives in chunks into messages. Holds at most one unfinished message and one chunk, provided that the
-/// caller takes all messages before it pushes the next chunk.
+/// Splits a body that arrives in chunks into messages.
+///
+/// It buffers at most one partial message and one chunk, provided that the caller takes all messages before pushing the
+/// next chunk.
 #[derive(Default)]
 pub struct MessageDecoder {
     cutter: Cutter,
@@ -27,21 +31,22 @@ pub struct MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// At the start of a body whose compressed messages are compressed so.
+    /// Creates a decoder for a body whose compressed messages use `encoding`.
     #[must_use]
     pub fn new(encoding: Compression) -> Self {
         Self { encoding, ..Self::default() }
     }
 
-    /// Takes the next chunk of the body.
+    /// Adds the next chunk of the body.
     pub fn push(&mut self, chunk: Bytes) {
         self.cutter.push(chunk);
     }
 
-    /// The next message, decompressed; `None` when more bytes are needed.
+    /// Returns the next message, decompressed, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// 400 `bad_frame`; the body cannot be decoded any further.
+    ///
+    /// 400 `bad_frame`. The rest of the body cannot be decoded.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, ApiError> {
         let Some(mut frame) = self.cutter.cut(HEAD_BYTES, frame_bytes)? else { return Ok(None) };
         let is_compressed = frame[0] == COMPRESSED;
@@ -49,7 +54,7 @@ impl MessageDecoder {
         match (is_compressed, self.encoding) {
             (false, _) => Ok(Some(message)),
             (true, Compression::None) => {
-                Err(bad_frame("a message is compressed, but `grpc-encoding` does not say how"))
+                Err(bad_frame("a message is compressed, but `grpc-encoding` names no algorithm"))
             }
             (true, encoding @ (Compression::Zstd | Compression::Gzip)) => {
                 let plain = self.decompressor.decompress(encoding, &message, MESSAGE_BYTES_MAX).map_err(bad_frame)?;
@@ -58,41 +63,43 @@ impl MessageDecoder {
         }
     }
 
-    /// Bytes of memory that it keeps of what was not taken yet.
+    /// Returns the number of buffered bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.cutter.held_bytes()
     }
 
-    /// To be asked at the end of the body.
+    /// Checks for leftover bytes at the end of the body.
     ///
     /// # Errors
-    /// 400 `bad_frame` when it ends inside a message.
+    ///
+    /// 400 `bad_frame` if the body ends inside a message.
     pub fn finish(&self) -> Result<(), ApiError> {
         if self.cutter.is_between_frames() { Ok(()) } else { Err(bad_frame("the body ends inside a message")) }
     }
 }
 
-/// The one message of a whole body.
+/// Decodes a complete body that must contain exactly one message.
 ///
 /// # Errors
-/// 400 `bad_frame` when there is none, or another one.
+///
+/// 400 `bad_frame` if the body has no complete message or more than one.
 pub fn only_message(body: Bytes, encoding: Compression) -> Result<Bytes, ApiError> {
     let mut decoder = MessageDecoder::new(encoding);
     decoder.push(body);
-    let message = decoder.next_message()?.ok_or_else(|| bad_frame("the body has no whole message"))?;
+    let message = decoder.next_message()?.ok_or_else(|| bad_frame("the body has no complete message"))?;
     match decoder.finish() {
         Ok(()) => Ok(message),
         Err(_) => Err(bad_frame("the body has more than one message")),
     }
 }
 
-/// A message on its way out, with room for its head in front.
+/// A buffer for an outgoing message, with space reserved for the prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing(Vec<u8>);
 
 impl Outgoing {
-    /// An empty message, with room for `message_bytes`.
+    /// Creates an empty message with capacity for `message_bytes`.
     #[must_use]
     pub fn with_capacity(message_bytes: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + message_bytes);
@@ -100,23 +107,24 @@ impl Outgoing {
         Self(bytes)
     }
 
-    /// A message of prost's.
+    /// Encodes a prost message.
     #[must_use]
     pub fn of(message: &impl prost::Message) -> Self {
         let mut outgoing = Self::with_capacity(message.encoded_len());
-        message.encode(outgoing.message()).expect("a vector grows");
+        message.encode(outgoing.message()).expect("a Vec has unlimited capacity");
         outgoing
     }
 
-    /// What the message is written to.
+    /// Returns the buffer to which the message is appended.
     pub const fn message(&mut self) -> &mut Vec<u8> {
         &mut self.0
     }
 
-    /// The message with its head, compressed where that pays.
+    /// Returns the message with its prefix, compressed if that makes it smaller.
     ///
     /// # Panics
-    /// When the message has 4 GiB: what we send is bounded by pages and batches.
+    ///
+    /// Panics if the message is 4 GiB or larger. Page and batch limits prevent this.
     #[must_use]
     pub fn framed(mut self, compressor: &mut Compressor) -> Vec<u8> {
         let mut flag = PLAIN;
@@ -125,14 +133,14 @@ impl Outgoing {
             self.0.truncate(HEAD_BYTES);
             self.0.extend_from_slice(&small);
         }
-        let message_bytes = u32::try_from(self.0.len() - HEAD_BYTES).expect("what we send is smaller than 4 GiB");
+        let message_bytes = u32::try_from(self.0.len() - HEAD_BYTES).expect("outgoing messages are smaller than 4 GiB");
         self.0[0] = flag;
         self.0[1..HEAD_BYTES].copy_from_slice(&message_bytes.to_be_bytes());
         self.0
     }
 }
 
-/// Bytes of the frame at the start of `bytes`, its head included; `None` when they do not say yet.
+/// Returns the size, including the prefix, of the frame at the start of `bytes`, or `None` if the prefix is incomplete.
 fn frame_bytes(bytes: &[u8]) -> Result<Option<usize>, ApiError> {
     let Some([flag, length @ ..]) = bytes.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
     if *flag > COMPRESSED {
@@ -203,15 +211,15 @@ mod tests {
     #[test]
     fn what_is_wrong_is_told() {
         for (wire, text) in [
-            (&b""[..], "no whole message"),
-            (b"\x00\x00\x00\x00\x02x", "no whole message"),
+            (&b""[..], "no complete message"),
+            (b"\x00\x00\x00\x00\x02x", "no complete message"),
             (b"\x00\x00\x00\x00\x01xy", "more than one"),
-            (b"\x01\x00\x00\x00\x01x", "does not say how"),
+            (b"\x01\x00\x00\x00\x01x", "names no algorithm"),
             (b"\x02\x00\x00\x00\x01x", "must be 0 or 1"),
             (b"\x00\xff\x00\x00\x00", "exceeds"),
         ] {
             let error = only_message(Bytes::from_static(wire), Compression::None).expect_err("malformed");
-            assert!(error.body_json().contains(text), "{} should say {text}", error.body_json());
+            assert!(error.body_json().contains(text), "{} should contain {text}", error.body_json());
         }
     }
 }

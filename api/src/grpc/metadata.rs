@@ -1,29 +1,30 @@
-//! Headers that only gRPC has: encodings, and the time that a client gives.
+//! gRPC-specific headers: message encodings and the client's timeout.
 
 use std::time::Duration;
 
 use crate::compression::Compression;
 use crate::status::{ApiError, Code};
 
-/// What `grpc-accept-encoding` of an answer says.
+/// The value of `grpc-accept-encoding` in responses.
 pub const ACCEPT_ENCODING: &str = "identity,gzip,zstd";
 
-/// How the messages of a request are compressed, by `grpc-encoding`.
+/// Parses `grpc-encoding`, the compression of a request's messages.
 ///
 /// # Errors
-/// 501 `not_implemented` for a coding that we do not have.
+///
+/// 501 `not_implemented` if the encoding is unsupported.
 pub fn encoding(header: Option<&str>) -> Result<Compression, ApiError> {
     match header.map(str::trim) {
         None | Some("identity" | "") => Ok(Compression::None),
         Some("gzip") => Ok(Compression::Gzip),
         Some("zstd") => Ok(Compression::Zstd),
         Some(_) => {
-            Err(ApiError::new(Code::NotImplemented, format!("grpc-encoding: only {ACCEPT_ENCODING} are understood")))
+            Err(ApiError::new(Code::NotImplemented, format!("unsupported grpc-encoding: use one of {ACCEPT_ENCODING}")))
         }
     }
 }
 
-/// How messages of an answer are compressed where that pays, by `grpc-accept-encoding`: zstd before gzip.
+/// Selects the compression of response messages from `grpc-accept-encoding`, preferring zstd to gzip.
 #[must_use]
 pub fn accepted(header: Option<&str>) -> Compression {
     let accepts = |coding: &str| header.is_some_and(|header| header.split(',').any(|given| given.trim() == coding));
@@ -36,10 +37,11 @@ pub fn accepted(header: Option<&str>) -> Compression {
     }
 }
 
-/// The time that `grpc-timeout` gives: at most eight digits and a unit.
+/// Parses `grpc-timeout`, which has at most eight digits and a unit.
 ///
 /// # Errors
-/// 400 `bad_header`.
+///
+/// 400 `bad_header` if the value is malformed.
 pub fn timeout(header: Option<&str>) -> Result<Option<Duration>, ApiError> {
     let Some(header) = header else { return Ok(None) };
     let bad =

@@ -1,7 +1,7 @@
-//! Reads: what is asked, and records on their way out.
+//! Decoding of gRPC read requests, and encoding of their responses.
 //!
-//! A `SequencedRecord` here has the fields of the stored one (`model::stored`), each with a number of the same length. So a
-//! batch is a copy of what is stored, in which tags are exchanged.
+//! A `SequencedRecord` has the same fields as a stored record (`model::stored`), and all tags are one byte long. A
+//! response is therefore a copy of the stored bytes with the tags rewritten in place.
 
 use bytes::Bytes;
 use model::varint::{self, Fields, Malformed, Value};
@@ -12,10 +12,11 @@ use super::{stream_name, v1alpha};
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::ApiError;
 
-/// What a `ReadRequest` asks for.
+/// Converts a `ReadRequest` into a stream name and a query.
 ///
 /// # Errors
-/// 422 `invalid`.
+///
+/// 422 `invalid` if the name or the query is invalid.
 pub fn read_request(request: &v1alpha::ReadRequest) -> Result<(StreamName, ReadQuery), ApiError> {
     use v1alpha::read_request::Start;
     let start = match request.start {
@@ -29,10 +30,11 @@ pub fn read_request(request: &v1alpha::ReadRequest) -> Result<(StreamName, ReadQ
     Ok((stream_name(&request.stream)?, query.checked()?))
 }
 
-/// What a `ReadSessionRequest` asks for; heartbeats apart.
+/// Converts a `ReadSessionRequest` into a stream name and a query. The `heartbeats` field is left to the caller.
 ///
 /// # Errors
-/// 422 `invalid`.
+///
+/// 422 `invalid` if the name or the query is invalid.
 pub fn read_session_request(request: &v1alpha::ReadSessionRequest) -> Result<(StreamName, ReadQuery), ApiError> {
     use v1alpha::read_request::Start;
     use v1alpha::read_session_request as session;
@@ -46,10 +48,11 @@ pub fn read_session_request(request: &v1alpha::ReadSessionRequest) -> Result<(St
     read_request(&v1alpha::ReadRequest { stream, limit, until, clamp, start })
 }
 
-/// A `ReadResponse` or `ReadSessionResponse` with the records of `runs`.
+/// Encodes a `ReadResponse` or `ReadSessionResponse` with the records of `runs`.
 ///
 /// # Errors
-/// When a run is damaged.
+///
+/// Fails if a run is corrupt.
 pub fn batch_response(runs: &[Bytes]) -> Result<Outgoing, Malformed> {
     let batch_bytes: usize = runs.iter().map(Bytes::len).sum();
     let output_bytes = 1 + varint::len(batch_bytes as u64) + batch_bytes;
@@ -67,7 +70,7 @@ pub fn batch_response(runs: &[Bytes]) -> Result<Outgoing, Malformed> {
     Ok(outgoing)
 }
 
-/// A `ReadResponse` or `ReadSessionResponse` that says where the tail is.
+/// Encodes a `ReadResponse` or `ReadSessionResponse` that reports the tail.
 #[must_use]
 pub fn tail_response(tail: Position) -> Outgoing {
     let mut outgoing = Outgoing::with_capacity(16);
@@ -79,13 +82,13 @@ pub fn tail_response(tail: Position) -> Outgoing {
     outgoing
 }
 
-/// A `ReadSessionResponse` that only says that the session is alive.
+/// Encodes a heartbeat, which is an empty `ReadSessionResponse`.
 #[must_use]
 pub fn heartbeat_response() -> Outgoing {
     Outgoing::with_capacity(0)
 }
 
-/// Exchanges the tags of the fields of each stored record in `run`.
+/// Rewrites the field tags of each stored record in `run`.
 fn retag(run: &mut [u8]) -> Result<(), Malformed> {
     let mut at = 0;
     while at < run.len() {
@@ -109,11 +112,11 @@ fn retag_record(record: &mut [u8]) -> Result<(), Malformed> {
             (2, Value::Varint(_)) => (stored::TIMESTAMP, TIMESTAMP),
             (3, Value::Bytes(..)) => (stored::HEADER, HEADER),
             (4, Value::Bytes(..)) => (stored::BODY, BODY),
-            // A sealed record was opened before, and we store nothing else.
+            // Encrypted records have already been decrypted, and no other fields are stored.
             _ => return Err(Malformed),
         };
         let next = at + fields.offset();
-        // A tag in more bytes than it takes is none that we have stored.
+        // Stored tags are never padded to several bytes.
         if record[at] != stored {
             return Err(Malformed);
         }
@@ -127,7 +130,7 @@ fn retag_record(record: &mut [u8]) -> Result<(), Malformed> {
 const OUTPUT: u8 = 0x0a;
 const BATCH: u8 = 0x0a;
 const NEXT_SEQ_NUM: u8 = 0x18;
-/// Of both packages.
+/// The same in both packages.
 const RECORD: u8 = 0x0a;
 const SEQ_NUM: u8 = 0x08;
 const HEADER: u8 = 0x12;
@@ -209,6 +212,6 @@ mod tests {
         assert_eq!(read_request(&request).expect("valid").1.start, ReadStart::SeqNum(0));
         let start = Some(v1alpha::read_session_request::Start::Timestamp(5));
         let request = v1alpha::ReadSessionRequest { stream: "s".into(), start, until: Some(5), ..Default::default() };
-        assert!(read_session_request(&request).is_err(), "until must lie behind");
+        assert!(read_session_request(&request).is_err(), "until must be after the start");
     }
 }

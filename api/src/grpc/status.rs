@@ -1,4 +1,4 @@
-//! Errors as gRPC statuses (s2-wire.md 5.4), with one typed detail: an `s2.v1alpha.ErrorDetail`.
+//! Mapping of API errors to gRPC statuses, each with an `s2.v1alpha.ErrorDetail`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -9,10 +9,10 @@ use super::v1alpha;
 use crate::status::{ApiError, Code, ErrorBody};
 use v1alpha::error_detail::Cause;
 
-/// The status codes that we answer with.
+/// The gRPC status codes that the server returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-#[allow(missing_docs, reason = "each is what gRPC calls so")]
+#[allow(missing_docs, reason = "the variants are the standard gRPC codes")]
 pub enum StatusCode {
     Ok = 0,
     Cancelled = 1,
@@ -31,44 +31,44 @@ pub enum StatusCode {
     Unauthenticated = 16,
 }
 
-/// The end of a call.
+/// The final status of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// What it says.
+    /// The gRPC status code.
     pub code: StatusCode,
-    /// For people.
+    /// A human-readable message.
     pub message: String,
-    /// For programs.
+    /// Machine-readable details.
     pub detail: Option<v1alpha::ErrorDetail>,
-    /// For the metadata `retry-after-ms`.
+    /// The value of the `retry-after-ms` metadata, in milliseconds.
     pub retry_after_ms: Option<u32>,
 }
 
 impl Status {
-    /// All went well.
+    /// The status of a successful call.
     pub const OK: Self = Self { code: StatusCode::Ok, message: String::new(), detail: None, retry_after_ms: None };
 
-    /// A status whose detail has `code` and nothing more.
+    /// Creates a status whose detail has the error code `name` and no cause.
     #[must_use]
     pub fn new(code: StatusCode, name: &str, message: impl Into<String>) -> Self {
         let detail = v1alpha::ErrorDetail { code: name.to_owned(), cause: None };
         Self { code, message: message.into(), detail: Some(detail), retry_after_ms: None }
     }
 
-    /// The same with a cause.
+    /// Adds a cause to the detail.
     #[must_use]
     pub fn because(mut self, cause: Cause) -> Self {
         self.detail.get_or_insert_default().cause = Some(cause);
         self
     }
 
-    /// The message as `grpc-message` has it: other than printable ASCII is percent-encoded.
+    /// Returns the value of `grpc-message`, which percent-encodes everything except printable ASCII.
     #[must_use]
     pub fn message_header(&self) -> String {
         utf8_percent_encode(&self.message, NOT_IN_MESSAGES).to_string()
     }
 
-    /// `grpc-status-details-bin`: a `google.rpc.Status` in base64.
+    /// Returns the value of `grpc-status-details-bin`: a base64-encoded `google.rpc.Status`.
     #[must_use]
     pub fn details_header(&self) -> Option<String> {
         let detail = self.detail.as_ref()?;
@@ -84,16 +84,16 @@ impl From<&ApiError> for Status {
             ErrorBody::Coded(code, message) => Self::new(status_code(*code), code.as_str(), message),
             ErrorBody::FencingTokenMismatch(token) => {
                 let message =
-                    format!("fencing token mismatch: the token in force is `{token}`", token = token.as_str());
+                    format!("fencing token mismatch: the current token is `{token}`", token = token.as_str());
                 Self::new(StatusCode::FailedPrecondition, error.label(), message)
                     .because(Cause::FencingTokenMismatch(token.as_str().to_owned()))
             }
             ErrorBody::SeqNumMismatch(next) => {
-                let message = format!("sequence number mismatch: the next record gets {next}");
+                let message = format!("sequence number mismatch: the next sequence number is {next}");
                 Self::new(StatusCode::FailedPrecondition, error.label(), message).because(Cause::SeqNumMismatch(*next))
             }
             ErrorBody::Unwritten(tail) => {
-                let message = format!("nothing is written there: the tail is {}", tail.seq_num);
+                let message = format!("the requested position has not been written yet: the tail is {}", tail.seq_num);
                 Self::new(StatusCode::OutOfRange, error.label(), message)
             }
         };
@@ -102,8 +102,10 @@ impl From<&ApiError> for Status {
     }
 }
 
-/// What clients retry by themselves are `Unavailable`, `DeadlineExceeded`, `Unknown` and `ResourceExhausted`: they stand for
-/// what the REST API calls retryable.
+/// Maps an error code to a gRPC status code.
+///
+/// Clients automatically retry `Unavailable`, `DeadlineExceeded`, `Unknown` and `ResourceExhausted`, so these
+/// correspond to the retryable errors of the REST API.
 const fn status_code(code: Code) -> StatusCode {
     match code {
         Code::AccessTokenNotFound | Code::BasinNotFound | Code::StreamNotFound => StatusCode::NotFound,
@@ -170,7 +172,7 @@ mod tests {
         for (error, code) in rows {
             let status = Status::from(&error);
             assert_eq!((status.code, status.retry_after_ms), (code, error.retry_after_ms));
-            assert_eq!(status.detail.expect("each has one").code, error.label());
+            assert_eq!(status.detail.expect("every error has a detail").code, error.label());
         }
     }
 

@@ -1,4 +1,4 @@
-//! Access tokens (s2-wire.md 5.2).
+//! Conversion of gRPC access token messages.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use crate::json::IssueAccessToken;
 use crate::status::ApiError;
 use v1alpha::resource_set::Matching;
 
-/// What is asked for when a token is issued.
+/// Decodes a request to issue an access token.
 ///
 /// # Errors
-/// 422 `invalid` when a name, number or time cannot be.
+///
+/// 422 `invalid` if a name or an operation is invalid.
 pub fn issue_access_token(info: v1alpha::AccessTokenInfo) -> Result<IssueAccessToken, ApiError> {
     let v1alpha::AccessTokenScope { basins, streams, access_tokens, op_groups, ops } = info.scope.unwrap_or_default();
     let mut operations = Operations::NONE;
@@ -40,8 +41,10 @@ pub fn issue_access_token(info: v1alpha::AccessTokenInfo) -> Result<IssueAccessT
     })
 }
 
-/// A token as clients see it. One that never expires is shown as expiring at the end of the 32 bits, in 2106: released
-/// clients stop where there is no expiry. Operations that the package does not know are left out.
+/// Converts a token for a response.
+///
+/// A token without an expiry is reported as expiring at `u32::MAX` seconds (in 2106), because released clients fail if
+/// the expiry is missing. Operations that the package does not define are omitted.
 #[must_use]
 pub fn access_token_info(token: &AccessToken) -> v1alpha::AccessTokenInfo {
     let Scope { basins, streams, access_tokens, op_groups, ops } = &token.scope;
@@ -64,13 +67,13 @@ pub fn access_token_info(token: &AccessToken) -> v1alpha::AccessTokenInfo {
     }
 }
 
-/// Milliseconds since the Unix epoch as seconds; what lies beyond 2106 is shown as that.
+/// Converts Unix milliseconds to Unix seconds, saturating in the year 2106.
 #[must_use]
 pub fn seconds(ms: u64) -> u32 {
     u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
-/// The package's numbers are the model's.
+/// Converts an operation number. The package and the model use the same numbers.
 fn operation(number: i32) -> Result<Operation, ApiError> {
     let known = v1alpha::Operation::try_from(number).is_ok();
     let found = Operation::ALL.into_iter().find(|op| *op as i32 == number);

@@ -1,37 +1,40 @@
-//! Looks at an `AppendInput` in JSON while it is still being decompressed, and says when it has more records than a batch may
-//! have: the decoder, which stops there as well, need not see the rest. It decides nothing else; what is no JSON the decoder
-//! finds.
+//! Early detection of oversized batches during decompression.
+//!
+//! A scanner counts the records of a JSON `AppendInput` and stops decompression once there are too many. The decoder
+//! rejects the batch at the same point, so it does not need the rest. All other validation is left to the decoder.
 
 use model::limits::BATCH_RECORDS_MAX;
 
 use crate::compression::{Compression, Decompressor};
 
-/// The plain form of a compressed `AppendInput`, or so much of it that [`super::append_input`] refuses it.
+/// Decompresses an `AppendInput`. If it has too many records, may return only a prefix, which [`super::append_input`]
+/// rejects.
 ///
 /// # Errors
-/// As [`Decompressor::decompress`].
+///
+/// The same as [`Decompressor::decompress`].
 pub fn decompress_input(compression: Compression, bytes: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
     let mut ahead = Ahead::default();
     Decompressor::default().decompress_until(compression, bytes, bytes_max, |piece| ahead.has_too_many(piece))
 }
 
-/// Where in the document it is.
+/// The state of the scanner.
 #[derive(Debug, Default)]
 struct Ahead {
-    /// How many objects and arrays are open.
+    /// Number of open objects and arrays.
     depth: usize,
     in_string: bool,
     is_escaped: bool,
-    /// The last string of the outermost object, as far as it matters.
+    /// The last string in the top-level object, truncated to the length needed to recognize `records`.
     key: Vec<u8>,
-    /// Whether the array that is open there is the records.
+    /// True if the open top-level value is the `records` array.
     in_records: bool,
-    /// Commas between them.
+    /// Number of commas seen in the `records` array.
     records_count: usize,
 }
 
 impl Ahead {
-    /// Takes the next piece; whether one record more than a batch may have is whole by now.
+    /// Scans the next piece. Returns true once the number of complete records exceeds the batch limit.
     fn has_too_many(&mut self, piece: &[u8]) -> bool {
         for &byte in piece {
             if self.in_string {

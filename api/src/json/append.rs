@@ -1,5 +1,7 @@
-//! `AppendInput` in JSON, decoded straight into the bytes of a batch: no record, header or string of its own. It stops where
-//! a limit of batches is passed: what stands behind is not looked at.
+//! Streaming decoder for a JSON `AppendInput`.
+//!
+//! Records are decoded directly into the batch buffer, with no allocation per record, header or string. Decoding stops
+//! as soon as a batch limit is exceeded.
 
 use std::fmt;
 
@@ -21,17 +23,18 @@ use crate::text::Format;
 /// Decodes an `AppendInput`.
 ///
 /// # Errors
-/// 400 `bad_json` when it is not one; 422 `invalid` when it breaks a limit or is not base64 although it should be.
+///
+/// 400 `bad_json` if the body is malformed, or 422 `invalid` if it exceeds a limit or contains invalid base64.
 pub fn append_input(body: &[u8], format: Format) -> Result<(Batch, AppendConditions), ApiError> {
     input(body, format, Form::Append)
 }
 
-/// Which call the body is of.
+/// The endpoint whose request syntax to accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// That of the API.
+    /// The standard append endpoint.
     Append,
-    /// That of S2's first public page, which has two more ways to say things.
+    /// The legacy endpoint from S2's first public announcement. It also accepts header objects and `latest_seq_num`.
     First,
 }
 
@@ -63,66 +66,67 @@ pub(super) fn input(body: &[u8], format: Format, form: Form) -> Result<(Batch, A
     Ok((builder.finish()?, conditions))
 }
 
-/// The schema of an `AppendInput`: the keys of [`InputKey`] and [`RecordKey`].
+/// Returns the schema of an `AppendInput`, which has the keys of [`InputKey`] and [`RecordKey`].
 pub(super) fn input_schema() -> Value {
     let pair = json!({ "type": "array", "minItems": 2, "maxItems": 2, "items": { "type": "string" } });
     let record = with_optional(
-        object("A record. Names, values and body are text, or base64 where `s2-format` says so.", []),
+        object("A record. Header names, header values and the body are text, or base64 if `s2-format` is `base64`.", []),
         [
             (
                 "timestamp",
                 nullable(schema::u64(
-                    "Milliseconds since the Unix epoch. What it counts for, the stream's configuration says.",
+                    "Milliseconds since the Unix epoch. The stream's timestamping configuration determines how \
+                     this value is used.",
                 )),
             ),
             (
                 "headers",
                 list_of(
-                    "Pairs of name and value. One with an empty name makes the record a command: `fence` or `trim`.",
+                    "Name-value pairs. A header with an empty name makes the record a command: `fence` or `trim`.",
                     pair,
                 ),
             ),
-            ("body", text("Absent: empty.")),
+            ("body", text("The record body. Default: empty.")),
         ],
     );
-    let mut records = list_of("The batch: appended as one, or not at all. At most 1 MiB metered.", record);
+    let mut records = list_of("The records, which are appended atomically. Their total metered size is at most 1 MiB.", record);
     records["minItems"] = 1.into();
     records["maxItems"] = BATCH_RECORDS_MAX.into();
     with_optional(
-        object("Records to be appended, and what must hold for that.", [("records", records)]),
+        object("A batch of records to append, with optional preconditions.", [("records", records)]),
         [
-            ("match_seq_num", nullable(schema::u64("The number that the first record must get; else 412."))),
-            ("fencing_token", nullable(fencing_token("The token that must be in force; else 412. At most 36 bytes."))),
+            ("match_seq_num", nullable(schema::u64("The sequence number that the first record must receive. A mismatch fails with 412."))),
+            ("fencing_token", nullable(fencing_token("The expected fencing token of the stream, at most 36 bytes. A mismatch fails with 412."))),
         ],
     )
 }
 
-/// Where the parts of the records gather while the text is parsed.
+/// Accumulates the records during parsing.
 struct Sink {
     format: Format,
     form: Form,
-    /// Of each record, its headers as protobuf fields and its body, in whichever order they came.
+    /// The headers (as protobuf fields) and the body of each record, in input order.
     out: Vec<u8>,
-    /// At most as many as a batch may have.
+    /// The timestamp, headers and body of each record. Bounded by the batch limit.
     records: Vec<(Option<u64>, Span, Span)>,
-    /// A header's name and value, which cannot be written before their lengths are known.
+    /// Scratch space for one header's name and value, whose lengths must be known before they are encoded.
     header: Vec<u8>,
-    /// Metered size of what has come, as the builder will find it.
+    /// The metered size so far, computed in the same way as in the batch builder.
     metered_bytes: u64,
-    /// Some text was not base64; told only when all the JSON was seen to be in order.
+    /// True if a string was invalid base64. This is reported only if the JSON is otherwise valid.
     is_bad_base64: bool,
-    /// The limit that was passed. It ends the parsing, and is what the client is told.
+    /// The message for an exceeded limit. It aborts parsing and is returned to the client.
     invalid: Option<&'static str>,
 }
 
 impl Sink {
-    /// Ends the parsing.
+    /// Aborts parsing with a validation error.
     fn refuse<T, E: de::Error>(&mut self, why: &'static str) -> Result<T, E> {
         self.invalid = Some(why);
         Err(E::custom(why))
     }
 
-    /// Counts a part of a record whose parts before have `record_bytes`.
+    /// Adds `bytes` to the metered sizes of the record and the batch, and enforces their limits.
     fn meter<E: de::Error>(&mut self, record_bytes: &mut u64, bytes: usize) -> Result<(), E> {
         *record_bytes += bytes as u64;
         self.metered_bytes += bytes as u64;
@@ -136,10 +140,10 @@ impl Sink {
     }
 }
 
-/// Room for what a whole batch gathers to; more is found when it is needed.
+/// Upper bound on the initial capacity of the batch buffer, which grows if necessary.
 const OUT_BYTES_MAX: usize = 1 << 20;
 
-/// The part of `out` from `start` on.
+/// Returns the span from `start` to the end of `out`.
 fn span_from<E: de::Error>(out: &[u8], start: usize) -> Result<Span, E> {
     Span::new(start, out.len() - start).ok_or_else(|| E::custom("the body exceeds 4 GiB"))
 }
@@ -200,7 +204,7 @@ impl<'de> Visitor<'de> for InputVisitor<'_> {
     }
 }
 
-/// Decodes the value of a key that may stand only once.
+/// Decodes the value of a key, and rejects a duplicate key.
 fn once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     slot: &mut Option<T>,
     key: &'static str,
@@ -222,7 +226,7 @@ impl<'de> Deserialize<'de> for Token {
     }
 }
 
-/// The last number that was issued: another follows it.
+/// The last assigned sequence number. It is less than `u64::MAX`, so it has a successor.
 struct Latest(u64);
 
 impl<'de> Deserialize<'de> for Latest {
@@ -234,7 +238,7 @@ impl<'de> Deserialize<'de> for Latest {
     }
 }
 
-/// The array of records.
+/// Deserializes the array of records.
 struct Records<'a>(&'a mut Sink);
 
 impl<'de> DeserializeSeed<'de> for Records<'_> {
@@ -320,7 +324,7 @@ impl<'de> Visitor<'de> for Record<'_> {
     }
 }
 
-/// The array of a record's headers, and the metered size of the record so far.
+/// Deserializes the headers of a record. The second field is the record's metered size so far.
 struct Headers<'a>(&'a mut Sink, &'a mut u64);
 
 impl<'de> DeserializeSeed<'de> for Headers<'_> {
@@ -343,7 +347,7 @@ impl<'de> Visitor<'de> for Headers<'_> {
         while let Some(HeaderSeen { metered_bytes, is_unnamed }) = seq.next_element_seed(Header(self.0))? {
             has_unnamed |= is_unnamed;
             if has_one && has_unnamed {
-                // A command has this one header.
+                // A command record must have exactly one header.
                 return self.0.refuse(UNNAMED_HEADER);
             }
             has_one = true;
@@ -355,7 +359,7 @@ impl<'de> Visitor<'de> for Headers<'_> {
 
 struct Header<'a>(&'a mut Sink);
 
-/// What counts of a header that went to the sink.
+/// The properties of a decoded header that validation needs.
 struct HeaderSeen {
     metered_bytes: usize,
     is_unnamed: bool,
@@ -401,7 +405,7 @@ impl<'de> Visitor<'de> for Header<'_> {
         Ok(HeaderSeen { metered_bytes: HEADER_METERED_BYTES + header.len(), is_unnamed: name.is_empty() })
     }
 
-    /// Of the first form only: the other asks for an array.
+    /// Decodes a header object. Only the legacy syntax reaches this method.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<HeaderSeen, A::Error> {
         let Sink { format, out, header, is_bad_base64, .. } = self.0;
         header.clear();
@@ -428,7 +432,7 @@ impl<'de> Visitor<'de> for Header<'_> {
     }
 }
 
-/// A string whose bytes go to the end of `out`.
+/// Deserializes a string by appending its bytes to `out`.
 struct Text<'a> {
     format: Format,
     out: &'a mut Vec<u8>,
@@ -459,7 +463,7 @@ impl Visitor<'_> for Text<'_> {
     }
 }
 
-/// What a record counts beside its headers and its body, and a header beside its name and its value (s2-wire.md 4.1).
+/// Metered overhead in bytes of a record and, below, of a header (docs/reference/s2-compatibility.md).
 const RECORD_METERED_BYTES: usize = 8;
 const HEADER_METERED_BYTES: usize = 2;
 

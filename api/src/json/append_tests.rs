@@ -1,11 +1,11 @@
-//! JSON inputs decode to the batch they describe, and what is wrong with them gets the code the spec says.
+//! Tests that JSON inputs decode to the expected batch, and that invalid inputs get S2's error codes.
 
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
 
-/// What a decoded batch holds, as text.
+/// Formats a decoded batch as text.
 fn show(batch: &Batch) -> String {
     let bytes = batch.bytes();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -71,7 +71,7 @@ fn what_is_wrong_gets_its_code_and_text() {
         (raw, r#"{"records":null}"#, bad_json, "an array of records"),
         (raw, r#"{"records":[]}"#, invalid, "record batch must not be empty"),
         (raw, &many, invalid, "record batch must not exceed 1000 records"),
-        // Behind what passes a limit nothing is looked at.
+        // Parsing stops at the limit, so the malformed remainder is never seen.
         (raw, &format!("{} no JSON", &many[..many.len() - 3]), invalid, "record batch must not exceed 1000 records"),
         (
             raw,
@@ -103,7 +103,7 @@ fn what_is_wrong_gets_its_code_and_text() {
         let error = decode(body, format).expect_err(text);
         assert_eq!(error.code(), Some(code), "{text}");
         let json = error.body_json();
-        assert!(json.contains(text), "{json} should say {text}");
+        assert!(json.contains(text), "{json} should contain {text}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Configurations in JSON (s2-wire.md 1.7): what is set, written and read.
+//! JSON encoding and decoding of stream and basin configurations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::text::Json;
 /// Decodes the `s2-stream-config` header.
 ///
 /// # Errors
-/// 400 `bad_header`, whatever is wrong with it.
+///
+/// 400 `bad_header` for both malformed JSON and out-of-range values.
 pub fn stream_config_header(header: &str) -> Result<StreamConfig, ApiError> {
     let bad_header =
         |why: &dyn fmt::Display| ApiError::new(Code::BadHeader, format!("Invalid header `s2-stream-config`: {why}"));
@@ -29,7 +30,7 @@ pub fn stream_config_header(header: &str) -> Result<StreamConfig, ApiError> {
     config.checked().map_err(|out_of_range| bad_header(&out_of_range.0))
 }
 
-/// `StreamConfig`; what is not set is null.
+/// Encodes a `StreamConfig`. Unset fields are null.
 #[must_use]
 pub fn stream_config(config: &StreamConfig) -> String {
     let mut json = Json::new();
@@ -37,13 +38,13 @@ pub fn stream_config(config: &StreamConfig) -> String {
     json.into_string()
 }
 
-/// `StreamConfig` with everything set.
+/// Encodes a resolved configuration, with defaults applied, as a `StreamConfig`.
 #[must_use]
 pub fn resolved_stream_config(config: &ResolvedStreamConfig) -> String {
     stream_config(&config.to_config())
 }
 
-/// `BasinConfig`.
+/// Encodes a `BasinConfig`.
 #[must_use]
 pub fn basin_config(config: &BasinConfig) -> String {
     let mut json = Json::new();
@@ -60,7 +61,7 @@ pub fn basin_config(config: &BasinConfig) -> String {
     json.into_string()
 }
 
-/// A value that JSON can say but a configuration cannot hold; the text is what the client sees.
+/// A well-formed value that is not valid in a configuration. Holds the message for the client.
 #[derive(Debug)]
 pub(super) struct OutOfRange(pub(super) &'static str);
 
@@ -70,14 +71,15 @@ impl From<OutOfRange> for ApiError {
     }
 }
 
-/// How a stream keeps its records. What is null or absent is not set: then the basin's default counts, else the server's.
+/// The configuration of a stream. A null or absent field uses the basin's default, or the server's default if the basin
+/// has none.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "StreamConfigInput")]
 #[serde(default)]
 pub(super) struct StreamConfigJson {
     #[schemars(schema_with = "schema::storage_class_field", default)]
     storage_class: Option<String>,
-    /// Default: an age of 604800 seconds, a week.
+    /// Default: an age of 604800 seconds (7 days).
     retention_policy: Option<RetentionJson>,
     timestamping: Option<Object<TimestampingJson>>,
     delete_on_empty: Option<Object<DeleteOnEmptyJson>>,
@@ -98,18 +100,18 @@ impl StreamConfigJson {
     }
 }
 
-/// What streams of a basin get when they are created.
+/// The configuration of a basin, including the defaults for its new streams.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "BasinConfigInput")]
 #[serde(default)]
 pub(super) struct BasinConfigJson {
-    /// What counts for a stream where its own configuration says nothing, when it is created.
+    /// Defaults for the fields that a new stream's own configuration leaves unset.
     default_stream_config: Option<Object<StreamConfigJson>>,
-    /// The cipher that streams get when they are created; null or absent: none.
+    /// The cipher of new streams. If null or absent, new streams are not encrypted.
     stream_cipher: Option<CipherJson>,
-    /// Whether an append to a stream that is missing creates it.
+    /// If true, an append to a stream that does not exist creates the stream.
     create_stream_on_append: bool,
-    /// Whether a read or a check of the tail of a stream that is missing creates it.
+    /// If true, a read or tail check of a stream that does not exist creates the stream.
     create_stream_on_read: bool,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
@@ -127,18 +129,18 @@ impl BasinConfigJson {
     }
 }
 
-/// How long records are kept.
+/// The retention policy of a stream's records.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(rename = "RetentionPolicy")]
 #[serde(rename_all = "lowercase")]
 pub(super) enum RetentionJson {
-    /// For so many seconds; at least 1.
+    /// Retain records for this many seconds. At least 1.
     Age(#[schemars(range(min = 1))] u64),
-    /// Until they are trimmed.
+    /// Retain records until they are trimmed.
     Infinite(Object<InfiniteJson>),
 }
 
-/// An object without keys.
+/// An empty object.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(rename = "InfiniteRetention")]
 pub(super) struct InfiniteJson {}
@@ -153,19 +155,20 @@ impl RetentionJson {
     }
 }
 
-/// Where the timestamps of records come from.
+/// Controls how records get their timestamps.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "TimestampingInput")]
 #[serde(default)]
 struct TimestampingJson {
     /// Default: `client-prefer`.
     mode: Option<ModeJson>,
-    /// Whether a client's timestamp may lie in the future; otherwise it is cut to the time of arrival. Default: false.
+    /// If true, a client's timestamp may be in the future. Otherwise it is capped at the arrival time. Default: false.
     uncapped: Option<bool>,
 }
 
-/// `client-prefer`: the client's, or else the time of arrival. `client-require`: the client's; a record without one is
-/// refused. `arrival`: the time of arrival. All in milliseconds since the Unix epoch.
+/// `client-prefer` uses the client's timestamp if present, and the arrival time otherwise. `client-require` rejects a
+/// record without a timestamp. `arrival` always uses the arrival time. Timestamps are milliseconds since the Unix
+/// epoch.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(rename = "TimestampingMode")]
 #[serde(rename_all = "kebab-case")]
@@ -185,16 +188,16 @@ impl From<ModeJson> for TimestampingMode {
     }
 }
 
-/// When a stream without records is deleted.
+/// Automatic deletion of a stream that has no records.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "DeleteOnEmptyInput")]
 #[serde(default)]
 struct DeleteOnEmptyJson {
-    /// So many seconds after its last append, or its creation. 0: never.
+    /// Delete an empty stream this many seconds after its last append or its creation. 0 disables deletion.
     min_age_secs: u64,
 }
 
-/// How records are sealed with a client's key.
+/// The algorithm that encrypts records with a client-supplied key.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[schemars(rename = "Cipher")]
 pub(super) enum CipherJson {
@@ -245,38 +248,39 @@ fn put_stream_config(json: &mut Json, config: &StreamConfig) {
     };
 }
 
-/// The schemas of what is shown: every key, whether or not it is set.
+/// Returns the response schemas. Responses include every key, even if it is unset.
 pub(super) fn answer_schemas() -> [(&'static str, Value); 2] {
     let retention = schema::reference("RetentionPolicy");
     let timestamping = object(
-        "Where the timestamps of records come from; null when nothing of it is set.",
+        "Controls how records get their timestamps. Null if no field is set.",
         [
             ("mode", nullable(schema::reference("TimestampingMode"))),
-            ("uncapped", nullable(boolean("Whether a client's timestamp may lie in the future."))),
+            ("uncapped", nullable(boolean("If true, a client's timestamp may be in the future."))),
         ],
     );
-    let min_age = schema::u64("So many seconds after its last append, or its creation. 0: never.");
+    let min_age = schema::u64("Delete an empty stream this many seconds after its last append or its creation. 0 disables deletion.");
     let stream = object(
-        "The configuration of a stream, resolved: what was set, then the basin's default, then the server's.",
+        "The resolved configuration of a stream. Each field comes from the stream, else from the basin's \
+         default, else from the server's default.",
         [
-            ("storage_class", nullable(text("As it was set; null when it was not."))),
+            ("storage_class", nullable(text("The configured storage class, or null if none was set."))),
             ("retention_policy", nullable(retention)),
             ("timestamping", nullable(timestamping)),
             (
                 "delete_on_empty",
-                nullable(object("When a stream without records is deleted.", [("min_age_secs", min_age)])),
+                nullable(object("Automatic deletion of a stream that has no records.", [("min_age_secs", min_age)])),
             ),
         ],
     );
     let cipher =
-        one_of("The cipher that new streams get; null: none.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
+        one_of("The cipher of new streams, or null if they are not encrypted.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
     let basin = object(
         "The configuration of a basin.",
         [
             ("default_stream_config", nullable(schema::reference("StreamConfig"))),
             ("stream_cipher", nullable(cipher)),
-            ("create_stream_on_append", boolean("Whether an append to a stream that is missing creates it.")),
-            ("create_stream_on_read", boolean("Whether a read of a stream that is missing creates it.")),
+            ("create_stream_on_append", boolean("If true, an append to a stream that does not exist creates the stream.")),
+            ("create_stream_on_read", boolean("If true, a read of a stream that does not exist creates the stream.")),
         ],
     );
     [("StreamConfig", stream), ("BasinConfig", basin)]

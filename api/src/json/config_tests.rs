@@ -1,4 +1,4 @@
-//! Configurations read back, and a PATCH tells silence, null and a value apart.
+//! Tests of configuration round trips, and of PATCH semantics for absent, null and present fields.
 
 use model::config::{BasinReconfiguration, Patch, StreamReconfiguration};
 use proptest::prelude::*;
@@ -129,7 +129,7 @@ fn an_age_of_zero_is_refused_in_its_own_way_everywhere() {
     let text = "age must be greater than 0 seconds";
     assert_eq!(stream(zero), Err(ApiError::new(Code::Invalid, text)));
     assert_eq!(parse_stream_reconfiguration(zero.as_bytes()), Err(ApiError::new(Code::Invalid, text)));
-    let header = stream_config_header(zero).expect_err("refused");
+    let header = stream_config_header(zero).expect_err("rejected");
     assert_eq!(header.code(), Some(Code::BadHeader));
     assert!(header.body_json().contains(text));
 }
@@ -148,7 +148,7 @@ fn what_is_wrong_gets_its_code() {
         assert_eq!(stream(body).map_err(|e| e.code()), Err(Some(code)), "{body}");
         assert_eq!(parse_stream_reconfiguration(body.as_bytes()).map_err(|e| e.code()), Err(Some(code)), "{body}");
     }
-    let header = stream_config_header("{").expect_err("refused");
+    let header = stream_config_header("{").expect_err("rejected");
     assert_eq!(header.code(), Some(Code::BadHeader));
     assert!(header.body_json().contains("invalid JSON"), "{header}");
     let deep = format!(r#"{{"x":{}"#, "[".repeat(1_000_000));

@@ -1,5 +1,7 @@
-//! The call of S2's first public page, `POST /v1/{basin}/{stream}` (s2-wire.md 6.1). All that was published of it is one
-//! example; headers and preconditions are what its text promises, in a form that follows the example.
+//! The legacy append endpoint, `POST /v1/{basin}/{stream}`, from S2's first public announcement.
+//!
+//! S2 published only one example of this call. The accompanying text also mentions headers and preconditions, so their
+//! syntax here is extrapolated from that example.
 
 use std::fmt::Write as _;
 
@@ -12,45 +14,50 @@ use crate::status::ApiError;
 use crate::text::Format;
 use crate::{AppendAck, AppendConditions};
 
-/// Decodes the body: that of an append in base64, whose headers may also be `{"name": …, "value": …}`, and whose
-/// precondition may also be `latest_seq_num`, the last number that was issued.
+/// Decodes a legacy append request.
+///
+/// The body is an `AppendInput` in base64 format with two extensions: a header may be `{"name": …, "value": …}`, and
+/// the precondition may be `latest_seq_num`, the last assigned sequence number.
 ///
 /// # Errors
-/// 400 `bad_json` when it is not one; 422 `invalid` when it breaks a limit, is not base64, or has two preconditions.
+///
+/// 400 `bad_json` if the body is malformed. 422 `invalid` if it exceeds a limit, contains invalid base64, or has both
+/// `latest_seq_num` and `match_seq_num`.
 pub fn first_form_input(body: &[u8]) -> Result<(Batch, AppendConditions), ApiError> {
     input(body, Format::Base64, Form::First)
 }
 
-/// The schema of the body: an `AppendInput` with two more ways to say things.
+/// Returns the request schema: `AppendInput` with the two legacy extensions.
 pub(super) fn input_schema() -> Value {
     let mut input = super::append::input_schema();
     let latest =
-        schema::u64("The number of the last record that the stream must have; else 412. Not beside `match_seq_num`.");
+        schema::u64("The expected sequence number of the stream's last record. A mismatch fails with 412. Cannot be \
+         combined with `match_seq_num`.");
     let record = &mut input["properties"]["records"]["items"]["properties"];
-    record["body"] = base64("Absent: empty.");
+    record["body"] = base64("The record body. Default: empty.");
     let header = &mut record["headers"]["items"];
     let mut pair = header.take();
-    pair["items"] = base64("A name or a value.");
+    pair["items"] = base64("A header name or value.");
     let named = with_optional(
         object("A header.", []),
-        [("name", base64("Absent: empty.")), ("value", base64("Absent: empty."))],
+        [("name", base64("The header name. Default: empty.")), ("value", base64("The header value. Default: empty."))],
     );
     *header = json!({ "anyOf": [pair, named] });
     with_optional(input, [("latest_seq_num", nullable(latest))])
 }
 
-/// The schema of the answer.
+/// Returns the response schema.
 pub(super) fn ack_schema() -> Value {
     object(
-        "An append that is durable.",
+        "The acknowledgement of a durable append.",
         [
-            ("seq_nums", list_of("The number of each record, in order.", schema::u64("A sequence number."))),
-            ("latest_seq_num", schema::u64("The last of them.")),
+            ("seq_nums", list_of("The sequence number of each record, in order.", schema::u64("A sequence number."))),
+            ("latest_seq_num", schema::u64("The sequence number of the last record.")),
         ],
     )
 }
 
-/// The answer: the number of each record, and the last of them.
+/// Encodes the response, which lists the sequence number of each record and repeats the last one.
 #[must_use]
 pub fn first_form_ack(ack: &AppendAck) -> String {
     let mut out = String::from("{\"seq_nums\":[");
@@ -94,7 +101,7 @@ mod tests {
         ] {
             assert_eq!(shown(body), expected, "{body}");
         }
-        assert_eq!(shown(&"[".repeat(100_000)), Err(400), "deep nesting is refused, not followed");
+        assert_eq!(shown(&"[".repeat(100_000)), Err(400), "deep nesting is rejected without recursion");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Locations in JSON (s2-wire.md 1.2).
+//! JSON encoding and decoding of locations.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use crate::schema::{self, boolean, list_of, object, text};
 use crate::status::{ApiError, Code};
 use crate::text::Json;
 
-/// Where basins may be, as clients see it.
+/// A location in which basins can be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocationInfo {
-    /// Its name.
+    /// The location's name.
     pub name: Arc<str>,
-    /// The storage classes on offer there, the default one first. Never empty.
+    /// The available storage classes, with the default first. Never empty.
     pub storage_classes: Arc<[&'static str]>,
 }
 
-/// `LocationInfo`.
+/// Encodes a `LocationInfo`.
 #[must_use]
 pub fn location_info(location: &LocationInfo) -> String {
     let mut json = Json::new();
@@ -31,46 +31,48 @@ pub fn location_info(location: &LocationInfo) -> String {
     json.into_string()
 }
 
-/// A list of `LocationInfo`: a bare array.
+/// Encodes a list of `LocationInfo` as a bare array.
 #[must_use]
 pub fn location_list(locations: &[LocationInfo]) -> String {
     let locations: Vec<String> = locations.iter().map(location_info).collect();
     format!("[{}]", locations.join(","))
 }
 
-/// The schema of what is shown.
+/// Returns the response schema.
 pub(super) fn answer_schema() -> Value {
     object(
-        "Where basins may be.",
+        "A location in which basins can be created.",
         [
             ("name", schema::location()),
-            ("is_private", boolean("Whether it is nobody else's.")),
-            ("storage_classes", list_of("What is on offer there, the default one first.", text("A storage class."))),
-            ("default_storage_class", text("The storage class of a stream for which none was set.")),
+            ("is_private", boolean("True if the location is not shared with other accounts.")),
+            ("storage_classes", list_of("The available storage classes, with the default first.", text("A storage class."))),
+            ("default_storage_class", text("The storage class of streams that do not configure one.")),
         ],
     )
 }
 
-/// Whether this may be the name of a location: 1 to 64 letters, digits, colons, periods and hyphens.
+/// Returns true for a valid location name: 1 to 64 letters, digits, colons, periods and hyphens.
 #[must_use]
 pub fn is_location(name: &str) -> bool {
     (1..=LOCATION_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b":.-".contains(&b))
 }
 
-/// Decodes PUT `/locations/default`: a bare string.
+/// Decodes the body of PUT `/locations/default`, which is a bare string.
 ///
 /// # Errors
-/// 400 `bad_json` unless it is the name of a location.
+///
+/// 400 `bad_json` if the body is not a valid location name.
 pub fn parse_location(body: &[u8]) -> Result<Arc<str>, ApiError> {
     let name: String = serde_json::from_slice(body).map_err(bad_json)?;
-    checked_location(Some(name)).map(|location| location.expect("there is one"))
+    checked_location(Some(name)).map(|location| location.expect("a name was supplied"))
 }
 
-/// A location's name, if one was given.
+/// Validates an optional location name.
 ///
 /// # Errors
-/// 400 `bad_json`.
+///
+/// 400 `bad_json` if the name is invalid.
 pub(super) fn checked_location(location: Option<String>) -> Result<Option<Arc<str>>, ApiError> {
     match location {
         Some(location) if !is_location(&location) => {

@@ -1,5 +1,7 @@
-//! JSON objects, and nothing else, for structs: by itself `serde` takes an array for a struct too, its items for the fields
-//! in order, so that `[]` would be a configuration with nothing set.
+//! A wrapper that requires a struct to be a JSON object.
+//!
+//! By default, `serde` also accepts an array of field values for a struct, so `[]` would decode as an empty
+//! configuration.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,7 +11,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
-/// A struct that stands in JSON as an object.
+/// A struct that deserializes only from a JSON object.
 #[derive(Debug, Default)]
 pub struct Object<T>(pub T);
 
@@ -33,7 +35,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
-/// To a schema the two are the same.
+/// The wrapper is transparent in schemas.
 impl<T: JsonSchema> JsonSchema for Object<T> {
     fn inline_schema() -> bool {
         T::inline_schema()

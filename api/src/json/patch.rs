@@ -1,4 +1,4 @@
-//! Changes of configurations in JSON (s2-wire.md 1.8): null told apart from silence.
+//! JSON decoding of reconfiguration (PATCH) requests, in which a null field differs from an absent one.
 
 use model::TimestampingMode;
 use model::config::{BasinReconfiguration, Cipher, Patch, StreamReconfiguration};
@@ -34,7 +34,7 @@ pub fn parse_stream_reconfiguration(body: &[u8]) -> Result<StreamReconfiguration
     Ok(change.checked()?)
 }
 
-/// A field of a PATCH: left at its default when absent, decoded as null or a value when present.
+/// A PATCH field: `Keep` if absent, `Clear` if null, and `Set` otherwise.
 #[derive(Debug)]
 struct Field<T>(Patch<T>);
 
@@ -50,7 +50,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
     }
 }
 
-/// Changes to the configuration of a basin: a key that is absent is left as it is, null goes back to nothing set.
+/// Changes to the configuration of a basin. An absent field is unchanged, and a null field is unset.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "BasinReconfiguration")]
 #[serde(default)]
@@ -59,9 +59,9 @@ pub(super) struct BasinPatchJson {
     default_stream_config: Field<Object<StreamPatchJson>>,
     #[schemars(with = "Option<CipherJson>")]
     stream_cipher: Field<CipherJson>,
-    /// Null changes nothing.
+    /// Null leaves the setting unchanged.
     create_stream_on_append: Option<bool>,
-    /// Null changes nothing.
+    /// Null leaves the setting unchanged.
     create_stream_on_read: Option<bool>,
     /// The name from the path, which an SDK may repeat in the body. It has no effect.
     #[serde(rename = "basin")]
@@ -70,7 +70,8 @@ pub(super) struct BasinPatchJson {
     _unknown: NoUnknownFields,
 }
 
-/// Changes to the configuration of a stream: a key that is absent is left as it is, null goes back to the basin's default.
+/// Changes to the configuration of a stream. An absent field is unchanged, and a null field is reset to the basin's
+/// default.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "StreamReconfiguration")]
 #[serde(default)]
@@ -111,7 +112,7 @@ impl StreamPatchJson {
     }
 }
 
-/// Changes to where timestamps come from.
+/// Changes to the timestamping configuration.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "TimestampingReconfiguration")]
 #[serde(default)]
@@ -122,7 +123,7 @@ struct TimestampingPatchJson {
     uncapped: Field<bool>,
 }
 
-/// A change to when a stream without records is deleted.
+/// Changes to the automatic deletion of a stream that has no records.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "DeleteOnEmptyReconfiguration")]
 #[serde(default)]

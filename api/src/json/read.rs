@@ -1,4 +1,4 @@
-//! Answers of the data plane in JSON. A batch is written from the stored bytes, record by record.
+//! JSON responses of the data plane. A batch is encoded directly from the stored bytes, one record at a time.
 
 use model::stored::{StoredRecord, StoredRecords};
 use model::varint::Malformed;
@@ -9,7 +9,7 @@ use crate::AppendAck;
 use crate::schema::{self, list_of, object, text, with_optional};
 use crate::text::{Format, Json};
 
-/// `AppendAck`.
+/// Encodes an `AppendAck`.
 #[must_use]
 pub fn append_ack(ack: &AppendAck) -> String {
     let mut json = Json::new();
@@ -19,7 +19,7 @@ pub fn append_ack(ack: &AppendAck) -> String {
     json.into_string()
 }
 
-/// `TailResponse`.
+/// Encodes a `TailResponse`.
 #[must_use]
 pub fn tail_response(tail: Position) -> String {
     let mut json = Json::new();
@@ -27,17 +27,18 @@ pub fn tail_response(tail: Position) -> String {
     json.into_string()
 }
 
-/// `ReadBatch` of stored records, which lie in `runs` one behind the other.
+/// Encodes a `ReadBatch` from consecutive runs of stored records.
 ///
 /// # Errors
-/// `Failure::Corrupt` when the runs are not stored records.
+///
+/// `Failure::Corrupt` if a run cannot be decoded.
 pub fn read_batch(runs: &[&[u8]], tail: Option<Position>, format: Format) -> Result<Vec<u8>, Failure> {
     let mut json = Json::with_capacity(read_batch_bytes(runs));
     put_read_batch(&mut json, runs, tail, format)?;
     Ok(json.into_bytes())
 }
 
-/// About how many bytes the JSON of these runs takes: base64 needs a third more, keys some 40 bytes a record.
+/// Estimates the encoded size in bytes. Base64 adds a third, and keys add about 40 bytes per record.
 pub(crate) fn read_batch_bytes(runs: &[&[u8]]) -> usize {
     let stored: usize = runs.iter().map(|r| r.len()).sum();
     stored + stored / 2 + 256
@@ -82,56 +83,59 @@ fn put_record(json: &mut Json, record: &StoredRecord<'_>, format: Format) {
     json.raw("}");
 }
 
-/// The schemas of what is shown.
+/// Returns the response schemas.
 pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
     let position = object(
-        "A place in a stream.",
+        "A position in a stream.",
         [
-            ("seq_num", schema::u64("A sequence number; the first record of a stream has 0.")),
+            ("seq_num", schema::u64("A sequence number. The first record of a stream has sequence number 0.")),
             ("timestamp", schema::u64("Milliseconds since the Unix epoch.")),
         ],
     );
     let at = |about: &str| json!({ "$ref": "#/components/schemas/StreamPosition", "description": about });
     let ack = object(
-        "An append that is durable.",
+        "The acknowledgement of a durable append.",
         [
             ("start", at("The first record of the batch.")),
-            ("end", at("The number behind the last record of the batch, and the last record's timestamp.")),
+            ("end", at("The sequence number after the last record of the batch, and that record's timestamp.")),
             (
                 "tail",
                 at(
-                    "The number that the next record of the stream gets, and the timestamp of its last. Never before `end`.",
+                    "The next sequence number of the stream, and the timestamp of its last record. Never less \
+                     than `end`.",
                 ),
             ),
         ],
     );
     let tail = (
         "tail",
-        at("The number that the next record gets, and the timestamp of the last one; zeros for an empty stream."),
+        at("The next sequence number of the stream, and the timestamp of its last record. Both are 0 for an empty \
+         stream."),
     );
     let pair = json!({ "type": "array", "minItems": 2, "maxItems": 2, "items": { "type": "string" } });
     let record = with_optional(
         object(
-            "A record. Names, values and body are text, or base64 where `s2-format` says so.",
-            [("seq_num", schema::u64("Its number.")), ("timestamp", schema::u64("Milliseconds since the Unix epoch."))],
+            "A record. Header names, header values and the body are text, or base64 if `s2-format` is `base64`.",
+            [("seq_num", schema::u64("The record's sequence number.")), ("timestamp", schema::u64("Milliseconds since the Unix epoch."))],
         ),
         [
             (
                 "headers",
                 list_of(
-                    "Pairs of name and value; absent when there are none. A command record has one, with an empty name.",
+                    "Name-value pairs. Omitted if there are none. A command record has one header, with an \
+                     empty name.",
                     pair,
                 ),
             ),
-            ("body", text("Absent when it is empty.")),
+            ("body", text("The record body. Omitted if empty.")),
         ],
     );
     let batch = with_optional(
         object(
-            "Records in order.",
-            [("records", list_of("None when nothing came in time.", schema::reference("SequencedRecord")))],
+            "A batch of records in sequence order.",
+            [("records", list_of("The records. Empty if none arrived in time.", schema::reference("SequencedRecord")))],
         ),
-        [("tail", at("The tail of the stream, where the records are recent."))],
+        [("tail", at("The tail of the stream. Present when the records are recent."))],
     );
     [
         ("StreamPosition", position),
@@ -142,9 +146,9 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 5] {
     ]
 }
 
-/// What stored records that do not decode mean.
+/// Converts a decoding error in stored records to a corruption error.
 pub(crate) fn damaged(_: Malformed) -> Failure {
-    Failure::Corrupt("a run of stored records does not decode".into())
+    Failure::Corrupt("stored records are corrupt and cannot be decoded".into())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Control-plane requests in JSON: a name, a configuration, a place.
+//! JSON decoding of the control-plane requests that create or ensure basins and streams.
 
 use std::sync::Arc;
 
@@ -17,29 +17,29 @@ use crate::status::{ApiError, Code};
 /// POST `/basins`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateBasin {
-    /// Its name.
+    /// The basin's name.
     pub basin: BasinName,
-    /// What was set; the rest is default.
+    /// The requested configuration. Unset fields use their defaults.
     pub config: BasinConfig,
-    /// Where it shall be.
+    /// The requested location, if any.
     pub location: Option<Arc<str>>,
 }
 
 /// PUT `/basins/{basin}`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EnsureBasin {
-    /// What was set; the rest is default.
+    /// The requested configuration. Unset fields use their defaults.
     pub config: BasinConfig,
-    /// Where it shall be.
+    /// The requested location, if any.
     pub location: Option<Arc<str>>,
 }
 
 /// POST `/streams`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateStream {
-    /// Its name.
+    /// The stream's name.
     pub stream: StreamName,
-    /// What was set.
+    /// The requested configuration.
     pub config: StreamConfig,
 }
 
@@ -56,10 +56,11 @@ pub fn parse_create_basin(body: &[u8]) -> Result<CreateBasin, ApiError> {
     })
 }
 
-/// Decodes PUT `/basins/{basin}`; an empty body and `null` stand for nothing set.
+/// Decodes PUT `/basins/{basin}`. An empty body or `null` leaves all fields unset.
 ///
 /// # Errors
-/// As [`parse_create_basin`].
+///
+/// The same as [`parse_create_basin`].
 pub fn parse_ensure_basin(body: &[u8]) -> Result<EnsureBasin, ApiError> {
     let request: EnsureBasinJson = optional(body)?;
     Ok(EnsureBasin {
@@ -80,15 +81,16 @@ pub fn parse_create_stream(body: &[u8]) -> Result<CreateStream, ApiError> {
     })
 }
 
-/// Decodes PUT `/streams/{stream}`, a `StreamConfig`; an empty body and `null` stand for nothing set.
+/// Decodes the `StreamConfig` of PUT `/streams/{stream}`. An empty body or `null` leaves all fields unset.
 ///
 /// # Errors
-/// As [`parse_create_basin`].
+///
+/// The same as [`parse_create_basin`].
 pub fn parse_ensure_stream(body: &[u8]) -> Result<StreamConfig, ApiError> {
     Ok(optional::<StreamConfigJson>(body)?.checked()?)
 }
 
-/// A basin to be created.
+/// A request to create a basin.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "CreateBasinRequest")]
 pub(super) struct CreateBasinJson {
@@ -104,7 +106,7 @@ pub(super) struct CreateBasinJson {
     _unknown: NoUnknownFields,
 }
 
-/// A basin as it shall be: what is not mentioned gets its default.
+/// The desired state of a basin. Omitted fields use their defaults.
 #[derive(Default, Deserialize, JsonSchema)]
 #[schemars(rename = "EnsureBasinRequest")]
 #[serde(default)]
@@ -119,7 +121,7 @@ pub(super) struct EnsureBasinJson {
     _unknown: NoUnknownFields,
 }
 
-/// A stream to be created.
+/// A request to create a stream.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "CreateStreamRequest")]
 pub(super) struct CreateStreamJson {
@@ -138,7 +140,7 @@ fn optional<'a, T: Deserialize<'a> + Default>(body: &'a [u8]) -> Result<T, ApiEr
     Ok(given.unwrap_or_default().0)
 }
 
-/// 1-64 of `[A-Za-z0-9:.-]` (s2-wire.md 1.12).
+/// Returns the 400 `bad_json` error for an invalid name.
 fn bad_value(why: &str) -> ApiError {
     ApiError::new(Code::BadJson, why)
 }
@@ -184,7 +186,7 @@ mod tests {
         ] {
             assert_eq!(parse_create_basin(body.as_bytes()).map_err(|e| e.code()), Err(Some(code)), "{body}");
         }
-        let nul = parse_create_stream(br#"{"stream":"a\u0000"}"#).expect_err("refused");
+        let nul = parse_create_stream(br#"{"stream":"a\u0000"}"#).expect_err("rejected");
         assert_eq!(nul, bad_value("stream name must not contain NUL bytes"));
     }
 

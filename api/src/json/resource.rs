@@ -1,4 +1,4 @@
-//! Basins and streams in JSON, one by one and in lists.
+//! JSON encoding of basins, streams and their listings.
 
 use std::sync::Arc;
 
@@ -10,33 +10,33 @@ use super::time::rfc3339;
 use crate::schema::{self, nullable, object, one_of, text, time};
 use crate::text::Json;
 
-/// A basin as clients see it.
+/// The description of a basin in API responses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinInfo {
-    /// Its name.
+    /// The basin's name.
     pub name: BasinName,
-    /// Where it is, if that was said.
+    /// The basin's location, if one was specified.
     pub location: Option<Arc<str>>,
-    /// When it was created, in milliseconds since the Unix epoch.
+    /// Creation time in milliseconds since the Unix epoch.
     pub created_at_ms: u64,
-    /// When its deletion began; then its state is "deleting".
+    /// Start of the deletion in milliseconds since the Unix epoch. If set, the state is "deleting".
     pub deleted_at_ms: Option<u64>,
 }
 
-/// A stream as clients see it.
+/// The description of a stream in API responses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamInfo {
-    /// Its name.
+    /// The stream's name.
     pub name: StreamName,
-    /// When it was created, in milliseconds since the Unix epoch.
+    /// Creation time in milliseconds since the Unix epoch.
     pub created_at_ms: u64,
-    /// When its deletion began.
+    /// Start of the deletion in milliseconds since the Unix epoch.
     pub deleted_at_ms: Option<u64>,
-    /// Its cipher.
+    /// The stream's cipher, if it is encrypted.
     pub cipher: Option<Cipher>,
 }
 
-/// `BasinInfo`.
+/// Encodes a `BasinInfo`.
 #[must_use]
 pub fn basin_info(basin: &BasinInfo) -> String {
     let mut json = Json::new();
@@ -44,7 +44,7 @@ pub fn basin_info(basin: &BasinInfo) -> String {
     json.into_string()
 }
 
-/// `StreamInfo`.
+/// Encodes a `StreamInfo`.
 #[must_use]
 pub fn stream_info(stream: &StreamInfo) -> String {
     let mut json = Json::new();
@@ -52,19 +52,19 @@ pub fn stream_info(stream: &StreamInfo) -> String {
     json.into_string()
 }
 
-/// `{"basins":[…],"has_more":…}`
+/// Encodes `{"basins":[…],"has_more":…}`.
 #[must_use]
 pub fn basin_list(basins: &[BasinInfo], has_more: bool) -> String {
     list("basins", basins, put_basin, has_more)
 }
 
-/// `{"streams":[…],"has_more":…}`
+/// Encodes `{"streams":[…],"has_more":…}`.
 #[must_use]
 pub fn stream_list(streams: &[StreamInfo], has_more: bool) -> String {
     list("streams", streams, put_stream, has_more)
 }
 
-/// A cipher's name in JSON and headers.
+/// Returns the name of a cipher in JSON and headers.
 #[must_use]
 pub const fn cipher_name(cipher: Cipher) -> &'static str {
     match cipher {
@@ -73,7 +73,7 @@ pub const fn cipher_name(cipher: Cipher) -> &'static str {
     }
 }
 
-/// A page of a listing.
+/// Encodes one page of a listing.
 pub(super) fn list<T>(key: &str, items: &[T], put: impl Fn(&mut Json, &T), has_more: bool) -> String {
     let mut json = Json::new();
     json.raw("{").string(key).raw(":[");
@@ -101,22 +101,22 @@ fn put_stream(json: &mut Json, stream: &StreamInfo) {
     json.raw(r#","cipher":"#).optional(stream.cipher.map(cipher_name)).raw("}");
 }
 
-/// The schemas of what is shown.
+/// Returns the response schemas.
 pub(super) fn answer_schemas() -> [(&'static str, Value); 4] {
-    let created = || ("created_at", time("When it was created."));
-    let deleted = || ("deleted_at", nullable(time("When its deletion began; null while it is live.")));
+    let created = || ("created_at", time("The creation time."));
+    let deleted = || ("deleted_at", nullable(time("The time at which deletion started, or null if it has not.")));
     let basin = object(
         "A basin.",
         [
             ("name", schema::basin_name()),
-            ("location", nullable(text("Where it is."))),
+            ("location", nullable(text("The basin's location."))),
             created(),
             deleted(),
-            ("state", one_of("`deleting` as soon as `deleted_at` is set. For older clients.", ["active", "deleting"])),
+            ("state", one_of("`deleting` if `deleted_at` is set. Provided for older clients.", ["active", "deleting"])),
         ],
     );
     let cipher =
-        one_of("How its records are sealed; null: not at all.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
+        one_of("The cipher that encrypts the stream's records, or null if they are not encrypted.", [Cipher::Aegis256, Cipher::Aes256Gcm].map(cipher_name));
     let stream =
         object("A stream.", [("name", schema::stream_name()), created(), deleted(), ("cipher", nullable(cipher))]);
     [
@@ -127,7 +127,7 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 4] {
     ]
 }
 
-/// Both keys always: Rust clients do not decode a stream without `deleted_at`.
+/// Always writes both keys, because S2's Rust clients fail to decode a stream without `deleted_at`.
 fn put_times(json: &mut Json, created_at_ms: u64, deleted_at_ms: Option<u64>) {
     json.raw(r#","created_at":"#).string(&rfc3339(created_at_ms));
     json.raw(r#","deleted_at":"#).optional(deleted_at_ms.map(rfc3339).as_deref());

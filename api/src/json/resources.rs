@@ -1,8 +1,10 @@
-//! S2's resource spec: the basins and streams that shall be there, in one JSON file. It is what the S2 CLI's `apply` reads,
-//! not what the REST API takes: durations are text such as `7days`, and unknown keys are refused.
+//! Parser for S2's resource spec, a JSON file that declares basins and streams.
 //!
-//! Promises: what [`parse_resources`] returns can be asked for as it stands; what is wrong is told with its place in the
-//! file, such as `basins[1].streams[0].config.retention_policy`.
+//! This is the format of the S2 CLI's `apply` command. Unlike in the REST API, durations are strings such as `7days`,
+//! and all unknown keys are rejected.
+//!
+//! The result of [`parse_resources`] needs no further validation. Errors include a path into the file, such as
+//! `basins[1].streams[0].config.retention_policy`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,39 +17,39 @@ use serde::{Deserialize, Deserializer};
 
 use super::config::{CipherJson, ModeJson, checked_storage_class};
 
-/// Basins and streams that shall be there. No basin comes twice.
+/// The declared basins and their streams. Basin names are unique.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Resources {
-    /// In the order of the file.
+    /// The basins, in file order.
     pub basins: Vec<BasinResource>,
 }
 
-/// A basin that shall be there. No stream comes twice.
+/// A declared basin. Its stream names are unique.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinResource {
-    /// Its name.
+    /// The basin's name.
     pub name: BasinName,
-    /// What was set; the rest is default.
+    /// The declared configuration. Unset fields use their defaults.
     pub config: BasinConfig,
-    /// In the order of the file.
+    /// The streams, in file order.
     pub streams: Vec<StreamResource>,
 }
 
-/// A stream that shall be there.
+/// A declared stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamResource {
-    /// Its name.
+    /// The stream's name.
     pub name: StreamName,
-    /// What was set; the rest is the basin's default.
+    /// The declared configuration. Unset fields use the basin's defaults.
     pub config: StreamConfig,
 }
 
-/// What is wrong with a resource spec, and where.
+/// An error in a resource spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidResources {
-    /// The place in the file; empty when it is not JSON.
+    /// The path of the invalid value. Empty if the error concerns the whole file.
     pub path: String,
-    /// Why.
+    /// A description of the error.
     pub why: String,
 }
 
@@ -60,7 +62,8 @@ impl fmt::Display for InvalidResources {
 /// Decodes a resource spec.
 ///
 /// # Errors
-/// When it is no JSON, has keys that are not known, or names or values that may not be.
+///
+/// Fails on malformed JSON, unknown keys, duplicate names, and invalid names or values.
 pub fn parse_resources(file: &[u8]) -> Result<Resources, InvalidResources> {
     let mut json = serde_json::Deserializer::from_slice(file);
     let spec: ResourcesJson = serde_path_to_error::deserialize(&mut json).map_err(|error| {
@@ -82,10 +85,10 @@ struct ResourcesJson {
 }
 
 impl ResourcesJson {
-    /// No name comes twice: the second would silently win.
+    /// Rejects duplicate names, because the later entry would silently override the earlier one.
     fn checked(self) -> Result<Resources, InvalidResources> {
         let twice =
-            |path: String, name: &str| InvalidResources { path, why: format!("`{name}` is in this list twice") };
+            |path: String, name: &str| InvalidResources { path, why: format!("`{name}` is listed twice") };
         let mut basins = BTreeSet::new();
         for (b, basin) in self.basins.iter().enumerate() {
             if !basins.insert(&basin.name) {
@@ -226,13 +229,13 @@ fn min_age_secs<'de, D: Deserializer<'de>>(json: D) -> Result<Option<u64>, D::Er
     text.as_deref().map(whole_secs).transpose().map_err(D::Error::custom)
 }
 
-/// Configurations hold whole seconds; a fraction would be dropped without a word.
+/// Parses a duration. Rejects fractions, because configurations store whole seconds and would silently drop them.
 fn whole_secs(text: &str) -> Result<u64, String> {
     let expected = "expected a duration in whole seconds such as `7days` or `2h 30m`";
     match humantime::parse_duration(text) {
         Ok(duration) if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
         Ok(_) => Err(format!("`{text}` has a fraction of a second: {expected}")),
-        Err(error) => Err(format!("`{text}` is no duration ({error}): {expected}")),
+        Err(error) => Err(format!("`{text}` is not a valid duration ({error}): {expected}")),
     }
 }
 

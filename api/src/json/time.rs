@@ -1,7 +1,7 @@
-//! Times as RFC 3339, in UTC with milliseconds.
+//! RFC 3339 formatting and parsing. Output is in UTC.
 
-/// A time given in milliseconds since the Unix epoch, as `2026-11-24T07:05:09.042Z`. Times beyond the year 9999,
-/// which the notation does not have, are shown as its last millisecond.
+/// Formats Unix milliseconds, for example as `2026-11-24T07:05:09.042Z`. RFC 3339 ends with the year 9999, so later
+/// times are clamped.
 #[must_use]
 pub fn rfc3339(unix_ms: u64) -> String {
     let unix_ms = unix_ms.min(LAST_MS);
@@ -12,14 +12,15 @@ pub fn rfc3339(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:03}Z")
 }
 
-/// [`rfc3339`] with nanoseconds behind the milliseconds, if there are any.
+/// Formats a time like [`rfc3339`], with nanosecond precision if `sub_ns` is not zero.
 pub(crate) fn rfc3339_ns(unix_ms: u64, sub_ns: u32) -> String {
     let text = rfc3339(unix_ms);
     if sub_ns == 0 { text } else { format!("{}{sub_ns:06}Z", text.trim_end_matches('Z')) }
 }
 
-/// A time as RFC 3339 writes it: milliseconds since the Unix epoch, and nanoseconds below them; finer fractions are cut.
-/// `None` when it is none, or lies before 1970.
+/// Parses an RFC 3339 time into Unix milliseconds and the remaining nanoseconds. Finer fractions are truncated.
+///
+/// Returns `None` if the text is invalid or the time is before 1970.
 pub(crate) fn parse_rfc3339(text: &str) -> Option<(u64, u32)> {
     let number = |range: std::ops::Range<usize>| -> Option<u64> {
         let digits = text.get(range)?;
@@ -32,7 +33,7 @@ pub(crate) fn parse_rfc3339(text: &str) -> Option<(u64, u32)> {
     }
     let (year, month, day) = (number(0..4)?, number(5..7)?, number(8..10)?);
     let (hour, minute, second) = (number(11..13)?, number(14..16)?, number(17..19)?);
-    // A leap second counts as the first of the next minute.
+    // A leap second is treated as the first second of the next minute.
     if year < 1970 || hour > 23 || minute > 59 || second > 60 {
         return None;
     }
@@ -64,7 +65,7 @@ pub(crate) fn parse_rfc3339(text: &str) -> Option<(u64, u32)> {
     Some((u64::try_from(i64::try_from(local_ms).ok()? - offset_minutes * 60_000).ok()?, sub_ns))
 }
 
-/// The day's number after 1970-01-01, the reverse of [`civil_from_days`] for days that exist.
+/// Returns the number of days since 1970-01-01. For valid dates, this is the inverse of [`civil_from_days`].
 const fn days_from_civil(year: u64, month: u64, day: u64) -> u64 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, year_of_era) = (year / 400, year % 400);
@@ -74,9 +75,10 @@ const fn days_from_civil(year: u64, month: u64, day: u64) -> u64 {
     (era * 146_097 + day_of_era).saturating_sub(719_468)
 }
 
-/// Year, month and day of the day that is `days` after 1970-01-01.
+/// Returns the year, month and day that is `days` after 1970-01-01, using Howard Hinnant's algorithm.
 ///
-/// Counts from 0000-03-01, so that a leap day ends its year, and months have the lengths 31 30 31 30 31 twice over.
+/// Years start on 1 March, so that a leap day is the last day of its year and month lengths repeat the pattern 31, 30,
+/// 31, 30, 31.
 const fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;

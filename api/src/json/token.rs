@@ -1,4 +1,4 @@
-//! Access tokens in JSON: what is asked for, and what a listing shows (s2-wire.md 1.13).
+//! JSON encoding and decoding of access token requests and listings.
 
 use std::sync::Arc;
 
@@ -20,22 +20,23 @@ use crate::text::Json;
 /// POST `/access-tokens`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssueAccessToken {
-    /// Its id.
+    /// The token's ID.
     pub id: TokenId,
-    /// In milliseconds since the Unix epoch; as long as its issuer when absent.
+    /// Expiry in milliseconds since the Unix epoch. If absent, the token expires with its issuer.
     pub expires_at_ms: Option<u64>,
-    /// Nanoseconds below those milliseconds.
+    /// The sub-millisecond part of the expiry, in nanoseconds.
     pub expires_sub_ns: u32,
-    /// Whether stream names get the prefix of the scope.
+    /// If true, stream names are automatically prefixed with the scope's stream prefix.
     pub auto_prefix_streams: bool,
-    /// What it may do. Not yet compared with what its issuer may.
+    /// The requested permissions, not yet checked against those of the issuer.
     pub scope: Scope,
 }
 
 /// Decodes POST `/access-tokens`.
 ///
 /// # Errors
-/// 400 `bad_json` when it is not one, or has a name, time or operation that cannot be.
+///
+/// 400 `bad_json` if the body is malformed or has an invalid name, time or operation.
 pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiError> {
     let Object(request): Object<IssueJson> = serde_json::from_slice(body).map_err(bad_json)?;
     let Object(scope) = request.scope;
@@ -44,7 +45,7 @@ pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiErro
     let expires_at = match request.expires_at {
         None => None,
         Some(text) => Some(parse_rfc3339(&text).ok_or_else(|| {
-            bad("expires_at must be a time as RFC 3339 writes it, such as 2030-01-31T12:00:00Z".to_owned())
+            bad("expires_at must be an RFC 3339 time, such as 2030-01-31T12:00:00Z".to_owned())
         })?),
     };
     let mut ops = Operations::NONE;
@@ -77,7 +78,7 @@ pub fn parse_issue_access_token(body: &[u8]) -> Result<IssueAccessToken, ApiErro
     })
 }
 
-/// An access token to be issued.
+/// A request to issue an access token.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "IssueAccessTokenRequest")]
 pub(super) struct IssueJson {
@@ -85,14 +86,16 @@ pub(super) struct IssueJson {
     id: String,
     #[schemars(schema_with = "schema::expires_at_field", default)]
     expires_at: Option<String>,
-    /// Whether the names of streams that its bearer gives get the prefix of the scope's streams. Needs such a prefix.
+    /// If true, the scope's stream prefix is prepended to the stream names in the token's requests. Requires a stream
+    /// prefix in the scope.
     auto_prefix_streams: Option<bool>,
     scope: Object<ScopeJson>,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
 
-/// What a token may do, and to what. It must permit some operation, and no more than the token that issues it.
+/// The operations and resources that a token may use. The scope must permit at least one operation and must not exceed
+/// the issuing token's scope.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "AccessTokenScopeInput")]
 struct ScopeJson {
@@ -109,14 +112,14 @@ struct ScopeJson {
     _unknown: NoUnknownFields,
 }
 
-/// Names that a token may use.
+/// A set of resource names that a token may use.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "ResourceSet")]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SetJson {
-    /// This name; the empty one stands for none.
+    /// Exactly this name. An empty string matches nothing.
     Exact(String),
-    /// All names that begin so; the empty one stands for all.
+    /// All names with this prefix. An empty string matches everything.
     Prefix(String),
 }
 
@@ -129,7 +132,7 @@ impl From<SetJson> for ResourceSet {
     }
 }
 
-/// Operations by what they are on.
+/// Permitted operations, grouped by resource type.
 #[derive(Default, Deserialize, JsonSchema)]
 #[schemars(rename = "OperationGroupsInput")]
 struct GroupsJson {
@@ -140,7 +143,7 @@ struct GroupsJson {
     _unknown: NoUnknownFields,
 }
 
-/// Operations of a group: those that read and those that write. Null or absent: no.
+/// Permissions for the read and write operations of a group. Null or absent means false.
 #[derive(Default, Deserialize, JsonSchema)]
 #[schemars(rename = "ReadWriteInput")]
 struct ReadWriteJson {
@@ -150,7 +153,7 @@ struct ReadWriteJson {
     _unknown: NoUnknownFields,
 }
 
-/// `{"access_token":…}`, the one time that a secret is shown.
+/// Encodes `{"access_token":…}`. This is the only response that contains the secret.
 #[must_use]
 pub fn issued_access_token(secret: &str) -> String {
     let mut json = Json::new();
@@ -158,13 +161,13 @@ pub fn issued_access_token(secret: &str) -> String {
     json.into_string()
 }
 
-/// `{"access_tokens":[…],"has_more":…}`
+/// Encodes `{"access_tokens":[…],"has_more":…}`.
 #[must_use]
 pub fn access_token_list(tokens: &[Arc<AccessToken>], has_more: bool) -> String {
     list("access_tokens", tokens, |json, token| put_token(json, token), has_more)
 }
 
-/// The schemas of what is shown.
+/// Returns the response schemas.
 pub(super) fn answer_schemas() -> [(&'static str, Value); 3] {
     let set = |about: &str| {
         let mut set = nullable(schema::reference("ResourceSet"));
@@ -172,35 +175,35 @@ pub(super) fn answer_schemas() -> [(&'static str, Value); 3] {
         set
     };
     let group = object(
-        "Operations of a group.",
-        [("read", boolean("Those that read.")), ("write", boolean("Those that write."))],
+        "Permissions for one group of operations.",
+        [("read", boolean("True if read operations are permitted.")), ("write", boolean("True if write operations are permitted."))],
     );
     let groups = object(
-        "Operations by what they are on.",
+        "Permitted operations, grouped by resource type.",
         [("account", group.clone()), ("basin", group.clone()), ("stream", group)],
     );
     let scope = object(
-        "What a token may do, and to what.",
+        "The operations and resources that a token may use.",
         [
-            ("basins", set("Basins it may use; null: none.")),
-            ("streams", set("Streams it may use, by their whole names; null: none.")),
-            ("access_tokens", set("Access tokens it may use; null: none.")),
+            ("basins", set("The basins that the token may use, or null for none.")),
+            ("streams", set("The streams that the token may use, matched by full name, or null for none.")),
+            ("access_tokens", set("The access tokens that the token may manage, or null for none.")),
             ("op_groups", groups),
-            ("ops", list_of("Operations beside those of the groups.", schema::operation())),
+            ("ops", list_of("Operations that are permitted in addition to `op_groups`.", schema::operation())),
         ],
     );
     let token = object(
         "An access token, without its secret.",
         [
             ("id", schema::token_id()),
-            ("expires_at", nullable(time("When it ends; null: never."))),
-            ("auto_prefix_streams", boolean("Whether the names of streams get the prefix of the scope's streams.")),
+            ("expires_at", nullable(time("The expiry time, or null if the token never expires."))),
+            ("auto_prefix_streams", boolean("If true, the scope's stream prefix is prepended to stream names.")),
             ("scope", scope),
         ],
     );
     let issued = object(
-        "The one time that the secret is shown.",
-        [("access_token", text("What its bearer sends as `Authorization: Bearer …`."))],
+        "A newly issued token. The secret cannot be retrieved again.",
+        [("access_token", text("The secret, which clients send as `Authorization: Bearer …`."))],
     );
     [
         ("AccessTokenInfo", token),
@@ -292,7 +295,7 @@ mod tests {
         ] {
             let error = parse_issue_access_token(body.as_bytes()).expect_err(body);
             assert_eq!(error.code(), Some(Code::BadJson), "{body}");
-            assert!(error.body_json().contains(text), "{} should say {text}", error.body_json());
+            assert!(error.body_json().contains(text), "{} should contain {text}", error.body_json());
         }
     }
 

@@ -1,10 +1,13 @@
-//! Puts a distance between two ends of a connection: whatever comes is handed on later, in order. So a cluster on one machine answers as one over
-//! several zones does; it needs no rights and no kernel that can do it.
+//! A TCP proxy that adds latency and preserves byte order.
+//!
+//! It lets a cluster on one machine behave like a cluster across several zones, without root privileges or kernel
+//! support for `netem`.
 //!
 //! ```text
-//! millrace-lag LISTEN TARGET MICROSECONDS [JITTER]      each way: as long, and up to JITTER more or less
+//! millrace-lag LISTEN TARGET MICROSECONDS [JITTER]      delay per direction, plus or minus up to JITTER
 //! ```
-//! How late it is itself is said now and then.
+//!
+//! The proxy periodically reports how much it overshoots the requested delay.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -21,7 +24,7 @@ fn main() -> ExitCode {
     let (Some(listen), Some(target), Some(lag_us), Some(jitter_us)) =
         (arguments.first(), arguments.get(1), us(2), us(3))
     else {
-        eprintln!("millrace-lag LISTEN TARGET MICROSECONDS [JITTER]");
+        eprintln!("usage: millrace-lag LISTEN TARGET MICROSECONDS [JITTER]");
         return ExitCode::from(2);
     };
     match serve(listen, target, lag_us, jitter_us.min(lag_us)) {
@@ -38,7 +41,7 @@ fn serve(listen: &str, target: &str, lag_us: u64, jitter_us: u64) -> io::Result<
     thread::spawn(move || tell(&lates));
     for stream in TcpListener::bind(listen)?.incoming() {
         let near = stream?;
-        // Whoever comes while the target is away finds nobody there.
+        // If the target is down, close the client's connection.
         let Ok(far) = TcpStream::connect(target) else { continue };
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
@@ -52,11 +55,11 @@ fn serve(listen: &str, target: &str, lag_us: u64, jitter_us: u64) -> io::Result<
     Ok(())
 }
 
-/// Notes when each piece is due.
+/// Reads from the socket and queues each piece with its delivery time.
 fn take(mut from: TcpStream, pieces: &SyncSender<(Instant, Vec<u8>)>, lag_us: u64, jitter_us: u64) {
     let (mut buffer, mut last, mut lot) = (vec![0; 256 << 10], Instant::now(), 0x9e37_79b9_u64);
     while let Ok(bytes @ 1..) = from.read(&mut buffer) {
-        // Any spread will do.
+        // The quality of the random numbers does not matter.
         lot = lot.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let us = lag_us - jitter_us + (lot >> 33) % (2 * jitter_us + 1);
         last = last.max(Instant::now() + Duration::from_micros(us));
@@ -74,20 +77,20 @@ fn hand_on(mut to: TcpStream, due: &Receiver<(Instant, Vec<u8>)>, late: &Sender<
             break;
         }
     }
-    // The other way ends by itself.
+    // The threads of the opposite direction then exit too.
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// On their way at once, each of up to 256 KiB.
+/// Maximum number of queued pieces per direction. Each has up to 256 KiB.
 const PIECES_MAX: usize = 256;
 
 fn tell(lates: &Receiver<u64>) {
-    let (mut seen, mut told) = (Histogram::<u64>::new(2).expect("two digits are fine"), Instant::now());
+    let (mut seen, mut told) = (Histogram::<u64>::new(2).expect("2 significant digits are valid"), Instant::now());
     for late_us in lates {
         seen.saturating_record(late_us);
         if told.elapsed() > Duration::from_secs(5) {
             let [p50, p99] = [0.5, 0.99].map(|part| seen.value_at_quantile(part));
-            eprintln!("{} pieces, later than they should be by {p50} us (p50) and {p99} us (p99)", seen.len());
+            eprintln!("forwarded {} pieces; delay overshoot {p50} us (p50), {p99} us (p99)", seen.len());
             seen.reset();
             told = Instant::now();
         }

@@ -1,4 +1,4 @@
-//! `millrace bench` without the server around it: for work on the generator itself, and for peers.
+//! A standalone build of `millrace bench`, for developing the load generator and for benchmarking other servers.
 
 use std::process::ExitCode;
 

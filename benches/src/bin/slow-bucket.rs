@@ -1,4 +1,5 @@
-//! Plays as much of S3 as the tier needs, from memory, and answers as late as it is told: what a bucket far away costs, without one.
+//! An in-memory S3 server with a configurable response delay. It implements the subset of S3 that the tier uses, to
+//! simulate a remote bucket.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,19 +20,20 @@ use hyper_util::server::conn::auto;
 use percent_encoding::percent_decode_str;
 use tokio::net::TcpListener;
 
-/// Give the server AWS_ENDPOINT=http://ADDRESS, AWS_ALLOW_HTTP=true, any keys and region, and any bucket
+/// An in-memory S3 server with added latency. Start Millrace with AWS_ENDPOINT=http://ADDRESS and AWS_ALLOW_HTTP=true;
+/// any credentials, region and bucket name work
 #[derive(Debug, Parser)]
 #[command(name = "slow-bucket")]
 struct Cli {
-    /// Where it listens
+    /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:9300")]
     listen: SocketAddr,
-    /// Milliseconds before each answer
+    /// Delay of each response in milliseconds
     #[arg(long, default_value_t = 20)]
     delay_ms: u64,
 }
 
-/// Objects by their paths, each with its age.
+/// The contents and modification time of each object, by path.
 #[derive(Debug, Default)]
 struct Objects(Mutex<BTreeMap<String, (Bytes, SystemTime)>>);
 
@@ -68,7 +70,7 @@ async fn serve(listener: &TcpListener, delay: Duration) -> std::io::Result<()> {
                     Ok::<_, Infallible>(answer.unwrap_or_else(|| said(StatusCode::BAD_REQUEST, Bytes::new())))
                 }
             };
-            // A client that goes away is no news.
+            // Client disconnects are expected.
             let _ = auto::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(socket), service_fn(answer))
                 .await;
@@ -95,7 +97,7 @@ impl Objects {
                 objects.remove(&path);
                 said(StatusCode::NO_CONTENT, Bytes::new())
             }
-            // Several at once, named in XML.
+            // DeleteObjects: the XML body lists the keys.
             Method::POST => {
                 let bucket = path.split('/').next()?;
                 for key in std::str::from_utf8(&body).ok()?.split("<Key>").skip(1) {
@@ -116,7 +118,7 @@ impl Objects {
     }
 }
 
-/// The names below a prefix, up to the next slash.
+/// Encodes a `ListObjectsV2` response. With a delimiter, deeper names are grouped into common prefixes.
 fn listed(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, query: &str) -> Option<String> {
     let bucket = path.trim_end_matches('/');
     let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap_or_default();
@@ -143,7 +145,7 @@ fn listed(objects: &BTreeMap<String, (Bytes, SystemTime)>, path: &str, query: &s
     Some(format!("<ListBucketResult><IsTruncated>false</IsTruncated>{xml}</ListBucketResult>"))
 }
 
-/// An object, or the part that a header wants: `bytes=FIRST-LAST`.
+/// Returns the whole object, or the part selected by a `Range` header of the form `bytes=FIRST-LAST`.
 fn part(object: &Bytes, range: Option<&str>) -> Option<Response<Full<Bytes>>> {
     let Some(range) = range else { return Some(said(StatusCode::OK, object.clone())) };
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;

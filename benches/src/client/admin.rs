@@ -1,4 +1,4 @@
-//! The run's own basins and streams: made before, deleted after.
+//! Setup and cleanup of the basins and streams that a run uses.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::http1::Connection;
 use super::{ClientError, Result, Target};
 use crate::settings::Endpoint;
 
-/// Creates a basin whose streams come into being by being used.
+/// Creates a basin that creates streams automatically on append or read.
 pub(crate) async fn create_basin(endpoint: &Endpoint, basin: &str) -> Result<()> {
     let body = json!({
         "basin": basin,
@@ -17,12 +17,13 @@ pub(crate) async fn create_basin(endpoint: &Endpoint, basin: &str) -> Result<()>
     expect(&[201], endpoint, "POST /v1/basins", &headers, &body).await
 }
 
-/// Deletes a basin and, in the server's own time, its streams.
+/// Deletes a basin. The server deletes its streams asynchronously.
 pub(crate) async fn delete_basin(endpoint: &Endpoint, basin: &str) -> Result<()> {
     expect(&[202], endpoint, &format!("DELETE /v1/basins/{basin}"), "", "").await
 }
 
-/// Creates a stream, if it is not there yet. Appends would do it as well, but of several that are the first at once a server may refuse some.
+/// Creates a stream if it does not exist. An append would also create it, but a server may reject some of several
+/// concurrent first appends.
 pub(crate) async fn create_stream(endpoint: &Endpoint, target: &Target) -> Result<()> {
     let headers = format!("s2-basin: {}\r\n", target.basin);
     expect(&[201, 200], endpoint, &format!("PUT /v1/streams/{}", target.stream), &headers, "").await

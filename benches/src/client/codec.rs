@@ -1,4 +1,4 @@
-//! Answers, decoded and held to what they promise.
+//! Decoding and validation of session responses.
 
 use api::proto;
 use api::s2s::{Frame, FrameDecoder};
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{ClientError, Result};
 
-/// The next message that has arrived whole; `None` when more bytes are needed. A terminal frame is an error.
+/// Returns the next complete message, or `None` if more bytes are needed. A terminal frame becomes an error.
 pub(crate) fn next_message(frames: &mut FrameDecoder) -> Result<Option<Bytes>> {
     match frames.next_frame()? {
         Some(Frame::Regular { payload, .. }) => Ok(Some(payload)),
@@ -15,7 +15,7 @@ pub(crate) fn next_message(frames: &mut FrameDecoder) -> Result<Option<Bytes>> {
     }
 }
 
-/// Numbers of an `AppendAck`: the first record's, and the one behind the last.
+/// The sequence numbers of an `AppendAck`. `end` is exclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ack {
     pub(crate) start: u64,
@@ -23,18 +23,18 @@ pub(crate) struct Ack {
 }
 
 impl Ack {
-    /// Reads an ack of `records` records.
+    /// Decodes an ack and checks that it covers `records` records.
     pub(crate) fn of(message: &[u8], records: u64) -> Result<Self> {
         let ack = proto::decode_append_ack(message)?;
         Self::between(ack.start.seq_num, ack.end.seq_num, records)
     }
 
-    /// An ack that says so of `records` records.
+    /// Creates an ack after checking that the range covers `records` records.
     pub(crate) fn between(start: u64, end: u64, records: u64) -> Result<Self> {
         if end.checked_sub(start) == Some(records) {
             Ok(Self { start, end })
         } else {
-            Err(ClientError::Wrong("an ack of another number of records"))
+            Err(ClientError::Wrong("the ack covers the wrong number of records"))
         }
     }
 }

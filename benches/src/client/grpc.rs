@@ -1,5 +1,5 @@
-//! Appends over gRPC, package `s2.v1alpha` (s2-wire.md 5): the few messages that they need, by hand, so that the generator
-//! costs as little here as with the other protocols.
+//! gRPC appends (package `s2.v1alpha`). The messages are encoded by hand, so that the generator's overhead is as low as
+//! with the other protocols.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::HeaderMap;
@@ -9,7 +9,7 @@ use super::codec::Ack;
 use super::{ClientError, Result, Target};
 use crate::payload::{Payload, put_field};
 
-/// An `AppendRequest` or `AppendSessionRequest`, as it goes over the wire.
+/// Encodes and frames an `AppendRequest` or `AppendSessionRequest`.
 pub(crate) fn append(target: &Target, payload: &Payload) -> Bytes {
     let mut input = Vec::with_capacity(payload.grpc_records.len() + 100);
     put_field(&mut input, 1, target.stream.as_bytes());
@@ -23,9 +23,9 @@ pub(crate) fn append(target: &Target, payload: &Payload) -> Bytes {
     framed.into()
 }
 
-/// Reads an `AppendResponse` to a batch of `records` records.
+/// Decodes the `AppendResponse` for a batch of `records` records.
 pub(crate) fn ack(message: &[u8], records: u64) -> Result<Ack> {
-    let wrong = |_: Malformed| ClientError::Wrong("an answer that is no AppendResponse");
+    let wrong = |_: Malformed| ClientError::Wrong("the message is not an AppendResponse");
     let (mut start, mut end) = (0, 0);
     for field in Fields::new(message) {
         let (1, Value::Bytes(output, _)) = field.map_err(wrong)? else { continue };
@@ -40,7 +40,7 @@ pub(crate) fn ack(message: &[u8], records: u64) -> Result<Ack> {
     Ack::between(start, end, records)
 }
 
-/// Whether a call ended well, as its trailers, or for lack of them its headers, tell.
+/// Checks the status of a call. For a trailers-only response, pass the headers as `trailers`.
 pub(crate) fn check(status: u16, trailers: &HeaderMap) -> Result<()> {
     let text = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok());
     match (status, text("grpc-status")) {
@@ -53,7 +53,7 @@ pub(crate) fn check(status: u16, trailers: &HeaderMap) -> Result<()> {
     }
 }
 
-/// Cuts what arrives into messages.
+/// Splits a response body into gRPC messages.
 #[derive(Debug, Default)]
 pub(crate) struct Messages(BytesMut);
 
@@ -62,12 +62,12 @@ impl Messages {
         self.0.extend_from_slice(chunk);
     }
 
-    /// The next message that has arrived whole.
+    /// Returns the next complete message, if any.
     pub(crate) fn next_message(&mut self) -> Result<Option<Bytes>> {
         let Some(prefix) = self.0.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let [flag, length @ ..] = *prefix;
         if flag != 0 {
-            return Err(ClientError::Wrong("a compressed message, which was not asked for"));
+            return Err(ClientError::Wrong("the message is compressed, but compression was not requested"));
         }
         let length = u32::from_be_bytes(length) as usize;
         if self.0.len() < PREFIX_BYTES + length {
@@ -77,7 +77,7 @@ impl Messages {
         Ok(Some(self.0.split_to(length).freeze()))
     }
 
-    /// Nothing may be left when the answer ends.
+    /// Checks that no partial message remains at the end of the response.
     pub(crate) fn finish(&self) -> Result<()> {
         if self.0.is_empty() { Ok(()) } else { Err(ClientError::Closed) }
     }

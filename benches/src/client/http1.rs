@@ -1,4 +1,4 @@
-//! HTTP/1.1 by hand: one request at a time on a kept-alive connection, or one session with chunked bodies.
+//! A minimal HTTP/1.1 client: one request at a time on a keep-alive connection, or one session with chunked bodies.
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
@@ -7,11 +7,11 @@ use super::socket::Socket;
 use super::{ClientError, Result, Target};
 use crate::settings::{Endpoint, HttpVersion};
 
-/// Where the head of a response ends and what follows it.
+/// The parsed status line and headers of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) status: u16,
-    /// Bytes of the head, its blank line included.
+    /// Size of the head in bytes, including the blank line.
     head_bytes: usize,
     body: BodyLength,
 }
@@ -23,11 +23,11 @@ enum BodyLength {
 }
 
 impl Head {
-    /// `None` when more bytes are needed.
+    /// Parses a response head. Returns `None` if more bytes are needed.
     fn parse(bytes: &[u8]) -> Result<Option<Self>> {
         let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
             let too_long = bytes.len() > HEAD_BYTES_MAX;
-            return if too_long { Err(ClientError::Wrong("an endless response head")) } else { Ok(None) };
+            return if too_long { Err(ClientError::Wrong("the response head is too long")) } else { Ok(None) };
         };
         let mut lines = bytes[..end].split(|b| *b == b'\n').map(<[u8]>::trim_ascii);
         let status = lines.next().and_then(status_of).ok_or(ClientError::Wrong("no HTTP/1.1 status line"))?;
@@ -46,22 +46,22 @@ impl Head {
     }
 }
 
-/// `HTTP/1.1 200 OK` -> 200.
+/// Parses the status code from a line such as `HTTP/1.1 200 OK`.
 fn status_of(line: &[u8]) -> Option<u16> {
     let rest = line.strip_prefix(b"HTTP/1.1 ")?;
     str::from_utf8(rest.get(..3)?).ok()?.parse().ok()
 }
 
-/// Undoes `transfer-encoding: chunked`.
+/// Decodes `transfer-encoding: chunked`.
 #[derive(Debug, Default)]
 pub(crate) struct Dechunker {
-    /// Bytes left of the current chunk, with the line end behind it.
+    /// Remaining bytes of the current chunk, including the trailing CRLF.
     left: usize,
     is_at_end: bool,
 }
 
 impl Dechunker {
-    /// Takes the next piece of the body out of `raw`; `None` when more bytes are needed or the body has ended.
+    /// Removes the next piece of the body from `raw`. Returns `None` if more bytes are needed or the body has ended.
     fn next_piece(&mut self, raw: &mut BytesMut) -> Result<Option<Bytes>> {
         while !self.is_at_end {
             if self.left > LINE_END_BYTES && !raw.is_empty() {
@@ -90,7 +90,7 @@ impl Dechunker {
     }
 }
 
-/// A kept-alive connection with one request in flight at most.
+/// A keep-alive connection with at most one request in flight.
 #[derive(Debug)]
 pub struct Connection {
     socket: Socket,
@@ -98,20 +98,22 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects.
+    /// Connects to the endpoint.
     ///
     /// # Errors
-    /// When nobody accepts the connection; nothing was sent then.
+    ///
+    /// Fails if the connection cannot be established. No request has been sent in that case.
     pub async fn open(endpoint: &Endpoint) -> Result<Self> {
         let socket = Socket::open(endpoint, HttpVersion::Http1).await?;
         Ok(Self { socket, raw: BytesMut::with_capacity(4096) })
     }
 
-    /// Sends a whole request and returns the status and body of its answer, whatever the status is.
+    /// Sends a complete request and returns the status and body of the response. An error status is not an `Err`.
     ///
     /// # Errors
-    /// When the connection breaks or the answer is not HTTP/1.1: nobody knows then what became of the request, and the
-    /// connection is of no further use.
+    ///
+    /// Fails if the connection breaks or the response is not valid HTTP/1.1. The outcome of the request is then
+    /// unknown, and the connection must not be reused.
     pub async fn exchange(&mut self, request: &[u8]) -> Result<(u16, Bytes)> {
         self.socket.write_all(request).await?;
         self.socket.flush().await?;
@@ -131,7 +133,7 @@ impl Connection {
                         body.extend_from_slice(&piece);
                     }
                     if chunks.is_at_end {
-                        // The blank line behind the last chunk; we never ask for trailers.
+                        // Consume the blank line after the last chunk. This client never requests trailers.
                         while self.raw.len() < LINE_END_BYTES {
                             fill(&mut self.socket, &mut self.raw).await?;
                         }
@@ -144,14 +146,14 @@ impl Connection {
         }
     }
 
-    /// Sends the head of a session and returns its two directions once the server has accepted it.
+    /// Sends the request head of a session, and returns both directions once the server has accepted it.
     pub(crate) async fn into_session(mut self, head: &[u8]) -> Result<(WriteHalf<Socket>, SessionBody)> {
         self.socket.write_all(head).await?;
         self.socket.flush().await?;
         let answer = read_head(&mut self.socket, &mut self.raw).await?;
         match (answer.status, answer.body) {
             (200, BodyLength::Chunked) => {}
-            (200, BodyLength::Exactly(_)) => return Err(ClientError::Wrong("a session whose length is known")),
+            (200, BodyLength::Exactly(_)) => return Err(ClientError::Wrong("the session response is not chunked")),
             (status, BodyLength::Exactly(length)) => {
                 while self.raw.len() < length {
                     fill(&mut self.socket, &mut self.raw).await?;
@@ -165,7 +167,7 @@ impl Connection {
     }
 }
 
-/// The answer of a session as it arrives.
+/// The streaming response body of a session.
 #[derive(Debug)]
 pub(crate) struct SessionBody {
     socket: ReadHalf<Socket>,
@@ -174,7 +176,7 @@ pub(crate) struct SessionBody {
 }
 
 impl SessionBody {
-    /// The next piece; `None` at the end.
+    /// Returns the next piece of the body, or `None` at the end.
     pub(crate) async fn next_piece(&mut self) -> Result<Option<Bytes>> {
         loop {
             if let Some(piece) = self.chunks.next_piece(&mut self.raw)? {
@@ -193,7 +195,7 @@ impl SessionBody {
     }
 }
 
-/// Head of a request on `target`'s records; `headers` are whole lines.
+/// Builds the head of a request for `target`'s records. `headers` consists of complete lines.
 pub(crate) fn request_head(endpoint: &Endpoint, method: &str, target: &Target, query: &str, headers: &str) -> Vec<u8> {
     let (authority, basin, path) = (&endpoint.authority, &target.basin, target.path());
     let token = endpoint.token_line();

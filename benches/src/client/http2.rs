@@ -1,4 +1,4 @@
-//! HTTP/2 with prior knowledge, through hyper: many requests and sessions on one connection.
+//! An HTTP/2 (prior knowledge) client based on hyper. Many requests and sessions share one connection.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -21,9 +21,9 @@ use crate::settings::{Endpoint, HttpVersion};
 #[derive(Debug)]
 pub(crate) enum RequestBody {
     Empty,
-    /// Sent whole; `None` once it is.
+    /// A complete body, or `None` after it has been sent.
     Whole(Option<Bytes>),
-    /// Sent as it comes, until the sender is dropped.
+    /// A streaming body that ends when the sender is dropped.
     Session(mpsc::Receiver<Bytes>),
 }
 
@@ -60,7 +60,7 @@ impl Body for RequestBody {
     }
 }
 
-/// A request but for its body.
+/// The method, URI and headers of a request.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestHead {
     method: Method,
@@ -69,7 +69,7 @@ pub(crate) struct RequestHead {
 }
 
 impl RequestHead {
-    /// Of a request on `target`'s records.
+    /// Creates the head of a request for `target`'s records.
     pub(crate) fn new(
         endpoint: &Endpoint,
         method: Method,
@@ -80,7 +80,7 @@ impl RequestHead {
         Self::at(endpoint, method, &format!("{}{query}", target.path()), target, headers)
     }
 
-    /// Of a request for another path, about `target`.
+    /// Creates the head of a request for `path` in `target`'s basin.
     fn at(
         endpoint: &Endpoint,
         method: Method,
@@ -93,12 +93,12 @@ impl RequestHead {
         if let Some(bearer) = endpoint.bearer() {
             all.insert(header::AUTHORIZATION, bearer);
         }
-        all.insert("s2-basin", HeaderValue::from_str(&target.basin).expect("our own names are plain"));
+        all.insert("s2-basin", HeaderValue::from_str(&target.basin).expect("generated names are valid in headers"));
         all.extend(headers.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))));
-        Self { method, uri: uri.parse().expect("our own names are plain"), headers: all }
+        Self { method, uri: uri.parse().expect("generated names are valid in URIs"), headers: all }
     }
 
-    /// Of a call of an RPC of gRPC's stream service.
+    /// Creates the head of a call to the gRPC `StreamService`.
     pub(crate) fn rpc(endpoint: &Endpoint, rpc: &str, target: &Target) -> Self {
         let headers = [(header::CONTENT_TYPE, "application/grpc"), (HeaderName::from_static("te"), "trailers")];
         Self::at(endpoint, Method::POST, &format!("/s2.v1alpha.StreamService/{rpc}"), target, &headers)
@@ -113,12 +113,12 @@ impl RequestHead {
     }
 }
 
-/// One connection; clones share it.
+/// An HTTP/2 connection. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct Connection(SendRequest<RequestBody>);
 
 impl Connection {
-    /// Connects. Needs a `LocalSet`, on which the connection lives as long as it is used.
+    /// Connects to the endpoint. Must run inside a `LocalSet`, which drives the connection while it is in use.
     pub(crate) async fn open(endpoint: &Endpoint) -> Result<Self> {
         let socket = Socket::open(endpoint, HttpVersion::Http2).await?;
         let (sender, connection) = hyper::client::conn::http2::Builder::new(LocalExecutor)
@@ -126,12 +126,12 @@ impl Connection {
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(socket))
             .await?;
-        // An error of the connection is an error of every request on it, which is where it is counted.
+        // A connection error also fails every request on the connection, and is counted there.
         tokio::task::spawn_local(async move { drop(connection.await) });
         Ok(Self(sender))
     }
 
-    /// Sends a whole request and returns the status and body of its answer.
+    /// Sends a complete request and returns the status and body of the response.
     pub(crate) async fn exchange(&mut self, head: &RequestHead, body: Bytes) -> Result<(u16, Bytes)> {
         self.0.ready().await?;
         let response = self.0.send_request(head.with(RequestBody::Whole(Some(body)))).await?;
@@ -139,7 +139,7 @@ impl Connection {
         Ok((status, response.into_body().collect().await?.to_bytes()))
     }
 
-    /// Calls an RPC and returns the message that it answers.
+    /// Makes a unary gRPC call and returns the response message.
     pub(crate) async fn call(&mut self, head: &RequestHead, message: Bytes) -> Result<Bytes> {
         self.0.ready().await?;
         let response = self.0.send_request(head.with(RequestBody::Whole(Some(message)))).await?;
@@ -149,10 +149,10 @@ impl Connection {
         grpc::check(status, collected.trailers().unwrap_or(&only_head))?;
         let mut messages = grpc::Messages::default();
         messages.push(&collected.to_bytes());
-        messages.next_message()?.ok_or(ClientError::Wrong("an RPC that answers nothing"))
+        messages.next_message()?.ok_or(ClientError::Wrong("the RPC returned no message"))
     }
 
-    /// Opens a session and returns its answer once the server has accepted it.
+    /// Opens a session and returns the response body once the server has accepted it.
     pub(crate) async fn open_session(&mut self, head: &RequestHead, body: RequestBody) -> Result<Incoming> {
         self.0.ready().await?;
         let response = self.0.send_request(head.with(body)).await?;
@@ -165,7 +165,7 @@ impl Connection {
     }
 }
 
-/// Runs hyper's tasks on the thread they belong to.
+/// Spawns hyper's tasks on the current thread.
 #[derive(Debug, Clone, Copy)]
 struct LocalExecutor;
 
@@ -179,5 +179,5 @@ where
     }
 }
 
-/// Flow control should not be what a read session waits for.
+/// Large enough that flow control does not limit a read session.
 const WINDOW_BYTES: u32 = 16 << 20;

@@ -1,5 +1,5 @@
-//! A client that costs little: requests are prepared bytes, answers are looked at only as far as needed to know
-//! that they are right.
+//! A low-overhead S2 client. Requests are encoded in advance, and responses are decoded only as far as validation
+//! requires.
 
 pub(crate) mod admin;
 pub(crate) mod codec;
@@ -16,7 +16,7 @@ pub(crate) use crate::error::{ClientError, Result};
 
 pub use self::http1::Connection;
 
-/// A stream in a basin, as requests name it. Invariant: both names need no percent-encoding.
+/// The basin and stream of a request. Invariant: neither name needs percent-encoding.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) basin: String,
@@ -26,11 +26,11 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn new(basin: &str, stream: impl Into<String>) -> Self {
         let stream = stream.into();
-        assert!(stream.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'), "our own names are plain");
+        assert!(stream.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-'), "generated stream names need no escaping");
         Self { basin: basin.to_owned(), stream }
     }
 
-    /// Path of the stream's records.
+    /// Returns the URL path of the stream's records.
     pub(crate) fn path(&self) -> String {
         format!("/v1/streams/{}/records", self.stream)
     }

@@ -1,4 +1,5 @@
-//! Keeps an append session busy: up to a window of batches unacknowledged, each timed from when it was due.
+//! Pipelined append sessions. A window of batches is kept in flight, and each batch's latency is measured from its
+//! scheduled time.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,20 +13,20 @@ use crate::pace::Pace;
 use crate::payload::Payload;
 use crate::recorder::Recorder;
 
-/// What is sent and not yet acknowledged. Invariant: never more than the window.
+/// The batches that are sent but not acknowledged. Invariant: their number never exceeds the window.
 #[derive(Debug, Default)]
 struct Flight {
-    /// When each batch was due, oldest first.
+    /// The scheduled time of each batch, oldest first.
     due_at: RefCell<VecDeque<Instant>>,
     landed: Notify,
 }
 
 impl Flight {
-    /// Waits until fewer than `window` are in flight and returns how many more may start.
+    /// Waits until fewer than `window` batches are in flight, and returns the number of free slots.
     async fn room(&self, window: usize) -> usize {
         loop {
             let in_flight = self.due_at.borrow().len();
-            assert!(in_flight <= window, "the window holds");
+            assert!(in_flight <= window, "the window is not exceeded");
             if in_flight < window {
                 return window - in_flight;
             }
@@ -34,17 +35,17 @@ impl Flight {
     }
 }
 
-/// How much a session sends.
+/// The condition that ends a session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Until {
-    /// As long as the recorder's window is open.
+    /// Send until the recorder's measurement window closes.
     WindowEnds,
-    /// This many batches, or fewer when the run is interrupted.
+    /// Send this many batches, or fewer if the run is interrupted.
     Sent(u64),
 }
 
-/// Appends `payload` again and again until the end, waits for the acks that are due, and returns the number behind
-/// the last record.
+/// Appends `payload` repeatedly until the end condition, and waits for the outstanding acks. Returns the sequence
+/// number after the last record.
 pub(crate) async fn drive(
     session: (FrameWriter, MessageReader),
     payload: &Payload,
@@ -56,7 +57,7 @@ pub(crate) async fn drive(
     let (writer, reader) = session;
     let flight = Flight::default();
     tokio::select! {
-        // The answer ends after the request, unless something is wrong.
+        // The response ends after the request does, unless there is an error.
         acked = acknowledge(reader, payload, &flight, recorder) => acked,
         failed = async {
             match write(writer, payload, window, pace, until, &flight, recorder).await {
@@ -106,10 +107,10 @@ async fn acknowledge(
         while let Some(message) = reader.next_message()? {
             let ack = reader.ack(&message, payload.size.records)?;
             if ack.start < end {
-                return Err(ClientError::Wrong("an ack that goes backwards"));
+                return Err(ClientError::Wrong("an ack overlaps or precedes the previous ack"));
             }
             end = ack.end;
-            let due_at = flight.due_at.borrow_mut().pop_front().ok_or(ClientError::Wrong("an ack of nothing"))?;
+            let due_at = flight.due_at.borrow_mut().pop_front().ok_or(ClientError::Wrong("an ack arrived with no append in flight"))?;
             recorder.succeeded(due_at, payload.size);
         }
         flight.landed.notify_one();

@@ -1,43 +1,43 @@
-//! What a reader checks while it reads: that no record is missing, doubled or changed.
+//! Read verification: detects missing, duplicated and altered records.
 
 use bytes::Bytes;
 
 use super::{ClientError, Result};
 use crate::recorder::Size;
 
-/// A reader's place in a stream that holds one batch again and again.
+/// Verifies the records of a stream that consists of one batch appended repeatedly.
 #[derive(Debug)]
 pub(crate) struct Check {
-    /// Number that the next record must have.
+    /// The expected sequence number of the next record.
     next: u64,
-    /// CRC-32C of the bodies of one batch; empty when bodies are not checked.
+    /// CRC-32C of each body in the batch. Empty if bodies are not checked.
     body_crcs: Vec<u32>,
 }
 
 impl Check {
-    /// At this number.
+    /// Creates a verifier that expects the sequence number `next` first.
     pub(crate) const fn from(next: u64, body_crcs: Vec<u32>) -> Self {
         Self { next, body_crcs }
     }
 
-    /// Number of the record that would come next.
+    /// Returns the expected sequence number of the next record.
     pub(crate) const fn next_seq_num(&self) -> u64 {
         self.next
     }
 
-    /// Takes the next batch and returns its size; a heartbeat has none.
+    /// Verifies the next batch and returns its size, which is zero for a heartbeat.
     pub(crate) fn batch(&mut self, message: &Bytes) -> Result<Size> {
         let mut size = Size { records: 0, bytes: 0 };
         for record in api::proto::decode_read_batch(message)?.records {
-            let record = record.map_err(|_| ClientError::Wrong("a record that is not protobuf"))?;
+            let record = record.map_err(|_| ClientError::Wrong("a record is not valid protobuf"))?;
             let (seq_num, body) = (record.position.seq_num, record.body);
             if self.next != seq_num {
-                return Err(ClientError::Wrong("a record is missing or doubled"));
+                return Err(ClientError::Wrong("a record is missing or duplicated"));
             }
             if !self.body_crcs.is_empty() {
                 let index = usize::try_from(seq_num % self.body_crcs.len() as u64).expect("an index");
                 if crc32c::crc32c(body) != self.body_crcs[index] {
-                    return Err(ClientError::Wrong("a record is not what was appended"));
+                    return Err(ClientError::Wrong("a record differs from the appended record"));
                 }
             }
             self.next = seq_num + 1;
@@ -52,7 +52,7 @@ impl Check {
 mod tests {
     use super::*;
 
-    /// A `ReadBatch` of records with one-byte bodies.
+    /// Encodes a `ReadBatch` of records with one-byte bodies.
     fn batch(records: &[(u8, u8)]) -> Bytes {
         records.iter().flat_map(|(seq_num, body)| [0x0a, 5, 8, *seq_num, 0x22, 1, *body]).collect()
     }

@@ -1,4 +1,4 @@
-//! Sessions: s2s over either version of HTTP, or gRPC. Frames out, messages in.
+//! Streaming sessions: s2s over HTTP/1.1 or HTTP/2, and gRPC.
 
 use api::s2s::FrameDecoder;
 use bytes::{Buf, Bytes, BytesMut};
@@ -17,14 +17,14 @@ use super::{ClientError, Result, Target, http1, http2};
 use crate::payload::Payload;
 use crate::settings::{Endpoint, Protocol};
 
-/// What sessions are opened through.
+/// The transport on which sessions are opened.
 #[derive(Debug, Clone)]
 pub(crate) enum Transport {
-    /// Each session is a connection of its own.
+    /// Each session has its own connection.
     Http1(Endpoint),
     /// Sessions share the connection.
     Http2(Endpoint, http2::Connection),
-    /// Likewise, for appends; reads are s2s.
+    /// Sessions share the connection. Appends use gRPC, and reads use s2s.
     Grpc(Endpoint, http2::Connection),
 }
 
@@ -82,7 +82,7 @@ impl Transport {
 }
 
 impl Transport {
-    /// The same batch with the frame that append sessions of this transport take.
+    /// Returns `payload` with its frame encoded for this transport's append sessions.
     pub(crate) fn prepared(&self, target: &Target, payload: &Payload) -> Payload {
         let frame = match self {
             Self::Http1(_) | Self::Http2(..) => payload.frame.clone(),
@@ -113,7 +113,7 @@ impl FrameWriter {
                     socket.flush().await?;
                     return Ok(());
                 }
-                // Small frames that are due together leave in one system call.
+                // Send small frames that are due together in one system call.
                 for _ in 0..count {
                     scratch.extend_from_slice(size_line.as_bytes());
                     scratch.extend_from_slice(frame);
@@ -131,7 +131,7 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Says that no frame follows. Keep the result until the answer has ended: dropping it may reset the socket.
+    /// Ends the request body. Keep the result until the response has ended, because dropping it may reset the socket.
     pub(crate) async fn finish(self) -> Result<Option<WriteHalf<Socket>>> {
         match self {
             Self::Http1 { mut socket, .. } => {
@@ -158,7 +158,7 @@ enum Frames {
 enum Chunks {
     Http1 {
         body: http1::SessionBody,
-        /// A read session sends nothing; dropping this would say that it never will.
+        /// Held so that the write side stays open, although a read session sends nothing.
         _sending: Option<WriteHalf<Socket>>,
     },
     Http2(Incoming),
@@ -169,7 +169,7 @@ impl MessageReader {
         Self { chunks, frames: Frames::S2s(FrameDecoder::new()) }
     }
 
-    /// Waits for more of the body; `false` at its end. To be called once [`Self::next_message`] returns `None`.
+    /// Waits for more of the body, and returns false at its end. Call this after [`Self::next_message`] returns `None`.
     pub(crate) async fn fill(&mut self) -> Result<bool> {
         let chunk = match &mut self.chunks {
             Chunks::Http1 { body, .. } => body.next_piece().await?,
@@ -195,7 +195,7 @@ impl MessageReader {
         Ok(true)
     }
 
-    /// The next message that has arrived whole.
+    /// Returns the next complete message, if any.
     pub(crate) fn next_message(&mut self) -> Result<Option<Bytes>> {
         match &mut self.frames {
             Frames::S2s(frames) => codec::next_message(frames),
@@ -203,7 +203,7 @@ impl MessageReader {
         }
     }
 
-    /// Reads a message of an append session as an ack of `records` records.
+    /// Decodes a message of an append session as an ack of `records` records.
     pub(crate) fn ack(&self, message: &[u8], records: u64) -> Result<Ack> {
         match &self.frames {
             Frames::S2s(_) => Ack::of(message, records),
@@ -213,6 +213,7 @@ impl MessageReader {
 }
 
 const S2S: &str = "s2s/proto";
-/// Frames between a session and its connection; the window of unacknowledged batches is the real bound.
+/// Capacity of the queue between a session and its connection. The window of unacknowledged batches is the effective
+/// limit.
 const FRAMES_QUEUED_MAX: usize = 64;
 const COPIED_FRAME_BYTES_MAX: usize = 16 << 10;

@@ -1,4 +1,4 @@
-//! The socket below a connection: in clear text or through TLS.
+//! A TCP socket with optional TLS.
 
 use std::io;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
-    /// Connects, and shakes hands where there is TLS.
+    /// Connects, and performs the TLS handshake if the endpoint uses TLS.
     pub(crate) async fn open(endpoint: &Endpoint, version: HttpVersion) -> Result<Self> {
         let socket = TcpStream::connect(endpoint.address).await?;
         socket.set_nodelay(true)?;

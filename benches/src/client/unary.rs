@@ -1,4 +1,4 @@
-//! Unary appends in protobuf: REST over either version of HTTP, or gRPC.
+//! Unary protobuf appends, using REST over HTTP/1.1 or HTTP/2, or gRPC.
 
 use bytes::Bytes;
 use http::{Method, header};
@@ -9,10 +9,10 @@ use super::{ClientError, Result, Target, grpc, http1, http2};
 use crate::payload::Payload;
 use crate::settings::{Endpoint, Protocol};
 
-/// An append ready to be sent, any number of times.
+/// An encoded append request that can be sent repeatedly.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
-    /// Head and body in one piece.
+    /// The head and body in one buffer.
     Http1(Vec<u8>),
     Http2(Box<RequestHead>, Bytes),
     Grpc(Box<RequestHead>, Bytes),
@@ -40,19 +40,19 @@ impl Request {
     }
 }
 
-/// Where appends are sent to, one at a time.
+/// A channel that sends one append at a time.
 #[derive(Debug)]
 pub(crate) enum Channel {
-    /// `None` after a failure: the next append connects anew.
+    /// The connection is `None` after a failure, and the next append reconnects.
     Http1(Endpoint, Option<http1::Connection>),
-    /// A clone of a connection that other channels use as well.
+    /// A connection shared with other channels.
     Http2(http2::Connection),
-    /// Likewise.
+    /// A connection shared with other channels.
     Grpc(http2::Connection),
 }
 
 impl Channel {
-    /// `count` channels. Over HTTP/1.1 each is a connection; over HTTP/2 they share a few.
+    /// Opens `count` channels. Each HTTP/1.1 channel has its own connection, while HTTP/2 channels share connections.
     pub(crate) async fn open_many(endpoint: &Endpoint, protocol: Protocol, count: usize) -> Result<Vec<Self>> {
         let mut channels = Vec::with_capacity(count);
         match protocol {
@@ -78,7 +78,8 @@ impl Channel {
     pub(crate) async fn append(&mut self, request: &Request, records: u64) -> Result<Ack> {
         let (status, body) = match (&mut *self, request) {
             (Self::Http1(endpoint, slot), Request::Http1(bytes)) => {
-                // Taken out meanwhile: after a failure nobody knows what is still to come on it.
+                // Take the connection out of the slot, so that it is dropped after a failure, when its state is
+                // unknown.
                 let mut connection = match slot.take() {
                     Some(connection) => connection,
                     None => http1::Connection::open(endpoint).await?,

@@ -1,4 +1,4 @@
-//! The device: writes that are synced, and sequential reads, past the page cache where the file system allows it.
+//! Disk baselines: synced writes and sequential reads, using direct I/O if the file system supports it.
 
 use std::io;
 use std::path::Path;
@@ -11,14 +11,14 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::stats::Latencies;
 
-/// What synced writes reached.
+/// The latency and throughput of synced writes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SyncedWrites {
     pub(crate) p50_us: f64,
     pub(crate) per_second: f64,
 }
 
-/// A nameless scratch file, written once, so that no later write has to allocate.
+/// An unnamed scratch file. It is written in full once, so that measured writes need no block allocation.
 #[derive(Debug)]
 pub(crate) struct Device {
     file: OwnedFd,
@@ -27,7 +27,7 @@ pub(crate) struct Device {
 
 impl Device {
     pub(crate) fn prepare(dir: &Path, file_bytes: u64) -> io::Result<Self> {
-        assert!(file_bytes.is_multiple_of(CHUNK_BYTES as u64), "the file is whole chunks");
+        assert!(file_bytes.is_multiple_of(CHUNK_BYTES as u64), "the file size is a multiple of the chunk size");
         let file = open_nameless(dir)?;
         let mut chunk = Aligned::new(CHUNK_BYTES);
         for at in (0..file_bytes).step_by(CHUNK_BYTES) {
@@ -37,7 +37,7 @@ impl Device {
         Ok(Self { file, file_bytes })
     }
 
-    /// `depth` threads, each of which writes `write_bytes` in its own part of the file and syncs, again and again.
+    /// Measures `depth` threads that each repeatedly write `write_bytes` to their own region of the file and sync.
     pub(crate) fn synced_writes(
         &self,
         write_bytes: usize,
@@ -50,7 +50,7 @@ impl Device {
             let mut buffer = Aligned::new(write_bytes);
             let part_bytes = (self.file_bytes / depth as u64).max(write_bytes as u64);
             let writes_in_part = part_bytes / write_bytes as u64;
-            // Depths that do not fit the file share its parts; the device cannot tell.
+            // Regions overlap if the file is too small for `depth` threads, which does not affect the device.
             let part =
                 (index as u64 * writes_in_part * write_bytes as u64) % (self.file_bytes - write_bytes as u64 + 1);
             let part = part - part % write_bytes as u64;
@@ -73,7 +73,8 @@ impl Device {
         Ok(SyncedWrites { p50_us: summary.p50_us, per_second: summary.count as f64 / seconds })
     }
 
-    /// One synced write at each call, as a server without anything around it would make them. It begins in this quarter of the file.
+    /// Returns a closure that performs one synced write per call, like a server with no overhead. The writes start in
+    /// the given quarter of the file.
     pub(crate) fn lone_write(&self, write_bytes: usize, quarter: u64) -> impl FnMut() -> io::Result<()> + Send {
         let mut buffer = Aligned::new(write_bytes);
         let mut at = quarter * self.file_bytes / 4;
@@ -84,7 +85,7 @@ impl Device {
         }
     }
 
-    /// MiB/s of reading the file from its start to its end, over and over, a few chunks ahead.
+    /// Measures the MiB/s of repeated sequential reads of the file, with a few chunks in flight.
     pub(crate) fn sequential_read(&self, duration: Duration) -> io::Result<f64> {
         let begin = Instant::now();
         let ends = begin + duration;
@@ -108,11 +109,12 @@ fn on_threads<T: Send>(count: usize, work: impl Fn(usize) -> io::Result<T> + Syn
         let work = &work;
         let start = |index| thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, move || work(index));
         let handles = (0..count).map(start).collect::<io::Result<Vec<_>>>()?;
-        handles.into_iter().map(|handle| handle.join().expect("a floor thread does not panic")).collect()
+        handles.into_iter().map(|handle| handle.join().expect("a baseline thread does not panic")).collect()
     })
 }
 
-/// `O_TMPFILE` and `O_DIRECT` where the file system has them; else a file that loses its name at once.
+/// Opens a file with `O_TMPFILE` and `O_DIRECT` if they are supported. Otherwise creates a file and unlinks it
+/// immediately.
 fn open_nameless(dir: &Path) -> io::Result<OwnedFd> {
     let mode = Mode::RUSR | Mode::WUSR;
     for flags in [OFlags::TMPFILE | OFlags::DIRECT, OFlags::TMPFILE] {
@@ -120,7 +122,7 @@ fn open_nameless(dir: &Path) -> io::Result<OwnedFd> {
             return Ok(file);
         }
     }
-    let path = dir.join(format!(".millrace-floor-{}", std::process::id()));
+    let path = dir.join(format!(".millrace-baseline-{}", std::process::id()));
     let file = rustix::fs::open(&path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::CREATE | OFlags::EXCL, mode)?;
     rustix::fs::unlink(&path)?;
     Ok(file)
@@ -135,7 +137,7 @@ fn write_all(file: &OwnedFd, mut bytes: &[u8], mut at: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes that `O_DIRECT` accepts.
+/// A buffer that is aligned for `O_DIRECT`.
 struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -144,7 +146,7 @@ struct Aligned {
 
 impl Aligned {
     fn new(len: usize) -> Self {
-        // Not zeros: some devices do not write those.
+        // Avoid zeros, because some devices skip writing them.
         let memory = vec![0xa5; len + ALIGN_BYTES];
         let start = memory.as_ptr().align_offset(ALIGN_BYTES);
         Self { memory, start, len }
@@ -157,6 +159,6 @@ impl Aligned {
 
 const CHUNK_BYTES: usize = 1 << 20;
 const ALIGN_BYTES: usize = 4096;
-/// Chunks being read at once: enough that the device never waits for us.
+/// Number of concurrent reads, enough to keep the device busy.
 const READ_AHEAD: usize = 4;
 const STACK_BYTES: usize = 256 << 10;

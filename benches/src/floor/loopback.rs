@@ -1,4 +1,4 @@
-//! The loopback without HTTP: two threads and a TCP connection on 127.0.0.1.
+//! Loopback baselines: two threads and a raw TCP connection on 127.0.0.1, without HTTP.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::stats::{Latencies, LatencySummary};
 
-/// Sends `request_bytes` and waits for `answer_bytes`, again and again. The other side does `work` in between.
+/// Measures repeated round trips of `request_bytes` and `response_bytes`. The server side runs `work` before each
+/// response.
 pub(crate) fn round_trip(
     request_bytes: usize,
     answer_bytes: usize,
@@ -35,7 +36,7 @@ pub(crate) fn round_trip(
     })
 }
 
-/// Answers requests of one size with answers of another until the other side has gone.
+/// Responds to fixed-size requests with fixed-size responses until the client disconnects.
 pub(super) fn serve(
     mut stream: TcpStream,
     (request_bytes, answer_bytes): (usize, usize),
@@ -45,7 +46,7 @@ pub(super) fn serve(
     while stream.read_exact(&mut request).is_ok() && work().is_ok() && stream.write_all(&answer).is_ok() {}
 }
 
-/// MiB/s in one direction.
+/// Measures one-way throughput in MiB/s.
 pub(crate) fn throughput(duration: Duration) -> io::Result<f64> {
     let (mut client, mut server) = pair()?;
     thread::scope(|scope| {

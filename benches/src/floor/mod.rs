@@ -1,5 +1,7 @@
-//! The floors: what the device and the loopback do at best, measured right beside each repetition, so that a noisy
-//! neighbour disturbs both and the ratio says more than either figure.
+//! Hardware baselines: the best that the disk and the loopback interface can do.
+//!
+//! A baseline is measured immediately before and after each repetition. A noisy neighbour then affects both the result
+//! and the baseline, so their ratio is more reliable than either number.
 
 mod device;
 mod loopback;
@@ -13,22 +15,22 @@ use serde::Serialize;
 
 pub(crate) use device::Device;
 
-/// Which floor a scenario stands on.
+/// The baseline that a scenario is compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FloorKind {
-    /// It compares itself with something else.
+    /// No hardware baseline. The scenario may supply its own reference value.
     None,
-    /// One synced 4 KiB write and one round trip: the least a lone append can take.
+    /// One synced 4 KiB write plus one round trip: the lower bound for a single append.
     SyncAndRoundTrip,
-    /// 4 KiB writes per second, each synced by itself, with this many at once.
+    /// Individually synced 4 KiB writes per second, with `depth` writes in flight.
     Syncs { depth: usize },
-    /// MiB/s of synced 1 MiB writes with this many at once, or of the loopback if that is slower.
+    /// MiB/s of synced 1 MiB writes with `depth` writes in flight, or of the loopback if that is slower.
     BulkSync { depth: usize },
     /// MiB/s of sequential reads, or of the loopback if that is slower.
     SequentialRead,
 }
 
-/// A measured floor.
+/// A measured baseline.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Floor {
     pub(crate) what: String,
@@ -36,7 +38,7 @@ pub(crate) struct Floor {
     pub(crate) unit: &'static str,
 }
 
-/// Measures floors on one directory's device.
+/// Measures baselines on the device that holds a directory.
 #[derive(Debug)]
 pub(crate) struct Floors {
     device: Device,
@@ -44,7 +46,7 @@ pub(crate) struct Floors {
 }
 
 impl Floors {
-    /// Prepares the scratch file. It has no name, so it is gone with the process however that ends.
+    /// Prepares the scratch file. The file has no name, so it disappears even if the process crashes.
     pub(crate) fn prepare(dir: &Path, quick: bool) -> io::Result<Self> {
         let (file_bytes, duration) = if quick { (64 << 20, 300) } else { (256 << 20, 1000) };
         Ok(Self { device: Device::prepare(dir, file_bytes)?, duration: Duration::from_millis(duration) })
@@ -63,8 +65,8 @@ impl Floors {
                 let quorum = quorum::bare_quorum(&self.device, 1 << 10, self.duration / 2)?;
                 let what = format!(
                     "4 KiB write+fdatasync p50 {:.0} us + round trip p50 {:.0} us, each in a tight loop; \
-                     one bare thread that reads 1 KiB, writes, syncs and answers: p50 {:.0} us; \
-                     a quorum of three of those without any protocol: p50 {:.0} us",
+                     minimal server (receive 1 KiB, write, sync, reply): p50 {:.0} us; minimal three-replica \
+                     quorum: p50 {:.0} us",
                     sync.p50_us, trip.p50_us, bare.p50_us, quorum.p50_us
                 );
                 floor(what, sync.p50_us + trip.p50_us, "us")
@@ -96,7 +98,7 @@ fn slower(device: &str, device_mib: f64, wire_mib: f64) -> String {
     format!("{which} ({device} {device_mib:.0} MiB/s, loopback {wire_mib:.0} MiB/s)")
 }
 
-/// The floor between the one before a repetition and the one after it.
+/// Averages the baselines measured before and after a repetition.
 pub(crate) fn between(before: Option<Floor>, after: Option<Floor>) -> Option<Floor> {
     match (before, after) {
         (Some(before), Some(after)) => {
@@ -124,7 +126,7 @@ mod tests {
             FloorKind::BulkSync { depth: 2 },
             FloorKind::SequentialRead,
         ] {
-            let floor = floors.measure(kind).expect("measured").expect("a floor");
+            let floor = floors.measure(kind).expect("measured").expect("a baseline");
             assert!(floor.value > 0.0, "{floor:?}");
         }
     }

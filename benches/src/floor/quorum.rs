@@ -1,4 +1,5 @@
-//! Three of everything and no protocol: what a replicated append takes at least on this machine.
+//! The quorum baseline: three replicas without a consensus protocol, which is the lower bound for a replicated append
+//! on this machine.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -11,7 +12,8 @@ use super::device::Device;
 use super::loopback::{pair, round_trip, serve};
 use crate::stats::LatencySummary;
 
-/// Sends a request to a thread, which passes it on to two others, writes and syncs, and answers when one of those has done so, too.
+/// Measures round trips to a leader thread. The leader forwards each request to two followers, writes and syncs, and
+/// responds once one follower has also synced.
 pub(super) fn bare_quorum(device: &Device, request_bytes: usize, duration: Duration) -> io::Result<LatencySummary> {
     thread::scope(|scope| {
         let mut others = Vec::new();
@@ -36,11 +38,11 @@ pub(super) fn bare_quorum(device: &Device, request_bytes: usize, duration: Durat
 
 struct Other {
     stream: TcpStream,
-    /// A byte each.
+    /// Number of acks received. Each ack is one byte.
     answers: usize,
 }
 
-/// Waits until one of them says something.
+/// Waits for at least one follower to send acks, and counts them.
 fn hear(others: &mut [Other]) -> io::Result<()> {
     let mut ready: Vec<_> = others.iter().map(|other| PollFd::new(&other.stream, PollFlags::IN)).collect();
     poll(&mut ready, None)?;

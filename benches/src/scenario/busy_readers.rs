@@ -1,4 +1,4 @@
-//! Lone appends beside readers that take all they get: does an append wait for them?
+//! The `busy-readers` scenario: the latency of sequential appends while many readers read at full speed.
 
 use std::rc::Rc;
 
@@ -31,7 +31,8 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     vec![measure]
 }
 
-/// One append after the other, while so many read a stream of so many records; how many bytes they got.
+/// Appends sequentially while `readers` readers read a stream of `records` records. The results are the bytes that were
+/// read.
 fn append_beside(context: &Context<'_>, readers: usize, records: u64) -> Outcome<u64> {
     let settings = context.settings;
     context.progress.label(format!("busy-readers: {readers} readers"));
@@ -40,7 +41,7 @@ fn append_beside(context: &Context<'_>, readers: usize, records: u64) -> Outcome
     let window = Window::lasting(settings.warmup, settings.duration);
     fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |seat| {
         let done = if seat.index == 0 {
-            // What readers cost the generator must not delay it: it has a thread for itself.
+            // The appender has its own thread, so that the readers' client-side work does not delay it.
             let alone = Seat { index: 0, count: 1, recorder: Rc::clone(&seat.recorder) };
             append(context, load, &payload, &alone).await.map(|()| 0)
         } else {
@@ -58,7 +59,8 @@ async fn append(context: &Context<'_>, load: UnaryLoad, payload: &Payload, seat:
     unary::appends(context, load, payload, seat).await
 }
 
-/// Each reader has a connection of its own and begins elsewhere in the stream; behind its end it begins again.
+/// Runs the readers. Each has its own connection, starts at a different offset, and wraps around at the end of the
+/// stream.
 async fn read_all(context: &Context<'_>, readers: usize, records: u64, seat: &Seat) -> Result<u64> {
     let mut running = JoinSet::new();
     for reader in 0..readers as u64 {

@@ -1,4 +1,5 @@
-//! Catch-up: a long stream read from its start by one session, or a part of it by each of several; every record checked.
+//! The `catch-up` scenario: one session reads a long stream from the start, or several sessions each read a part. Every
+//! record is verified.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -17,22 +18,22 @@ use crate::payload::Payload;
 use crate::recorder::{Failures, Recorder, Window};
 use crate::unit::Unit;
 
-/// The stream that is read.
+/// The stream that the scenario reads.
 pub(super) struct Written {
     pub(super) records: u64,
-    /// In the first repetition.
+    /// The write throughput in MiB/s, present only in the first repetition.
     mib_per_second: Option<f64>,
     pub(super) failures: Failures,
 }
 
-/// Writes the stream, unless an earlier repetition has.
+/// Writes the stream in the first repetition. Later repetitions reuse it.
 pub(super) fn written(context: &Context<'_>) -> Written {
     let payload = payload(context);
     let batches = context.settings.catch_up_bytes.div_ceil(payload.size.bytes).max(1);
     let mut written =
         Written { records: batches * payload.size.records, mib_per_second: None, failures: Failures::default() };
     if context.repetition == 0 {
-        context.progress.label("writing what is read then");
+        context.progress.label("writing the stream to read");
         let outcome =
             fleet::run(context, Window::unbounded(), 1, async |seat| write(context, &payload, batches, &seat).await);
         written.mib_per_second = Some(outcome.mib_per_second());
@@ -51,7 +52,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         }
     });
     let mut measure = Measure::new("catch-up", outcome.mib_per_second(), Unit::MIB_PER_SECOND).seen_in(&outcome);
-    // Batches of a read have no latency.
+    // Latency is not meaningful for the batches of a read.
     measure.latency = None;
     measure.fail(&written.failures);
     match written.mib_per_second {
@@ -81,7 +82,7 @@ async fn write(context: &Context<'_>, payload: &Payload, batches: u64, seat: &Se
     }
 }
 
-/// Each session has a connection of its own, and an equal part of so many records.
+/// Reads `records` records, split evenly over `sessions` sessions that each have their own connection.
 async fn read_parts(context: &Context<'_>, records: u64, sessions: usize, seat: &Seat) -> Result<()> {
     let start = |session: usize| records * session as u64 / sessions as u64;
     let (mut running, body_crcs) = (JoinSet::new(), payload(context).body_crcs);
@@ -110,5 +111,5 @@ async fn read(
         }
     }
     let is_whole = check.next_seq_num() == part.end || recorder.is_over();
-    if is_whole { Ok(()) } else { Err(ClientError::Wrong("a read that ends before its count")) }
+    if is_whole { Ok(()) } else { Err(ClientError::Wrong("the read ended before the requested count")) }
 }

@@ -1,4 +1,4 @@
-//! Idle tails: very many readers that wait, and what their waiting costs the server.
+//! The `idle-tails` scenario: the server's CPU use with very many tailing readers and no appends.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,7 +14,7 @@ use crate::process;
 use crate::recorder::{Size, Window};
 use crate::unit::Unit;
 
-/// Shared between the thread that measures and those that hold the readers.
+/// State shared between the measuring thread and the threads that hold the readers.
 #[derive(Debug, Default)]
 struct Stage {
     seats_ready: AtomicUsize,
@@ -26,7 +26,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     let tails = settings.tails;
     context.progress.label(format!("idle-tails: opening {tails} reads"));
     let stage = Stage::default();
-    // Seat 0 only measures; it sleeps meanwhile.
+    // Worker 0 only measures, and mostly sleeps.
     let seats = settings.threads + 1;
     let outcome = fleet::run(context, Window::unbounded(), seats, async |seat| {
         if seat.index == 0 {
@@ -46,7 +46,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         None => Measure::new("idle-tails", tails as f64, Unit::READS_UNMEASURED),
     };
     let mut measure = measure.seen_in(&outcome).with("tails", tails as f64);
-    // Heartbeats answer nothing.
+    // Heartbeats are not responses to requests, so they have no latency.
     measure.latency = None;
     if let Some(bytes) = settings.server_pid.and_then(process::resident_bytes) {
         measure = measure.with("server_rss_mib", bytes as f64 / f64::from(1 << 20));
@@ -54,7 +54,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     vec![measure]
 }
 
-/// Cores that the server used while nothing happened; `None` when its process is not known.
+/// Returns the CPU cores that the idle server uses, or `None` if its process ID is unknown.
 async fn measure(context: &Context<'_>, seats: usize, stage: &Stage, seat: &Seat) -> Option<f64> {
     let quick = context.settings.quick;
     while stage.seats_ready.load(Ordering::Relaxed) < seats && !seat.recorder.is_over() {
@@ -76,7 +76,7 @@ async fn sleep_unless_over(duration: Duration, seat: &Seat) {
     }
 }
 
-/// Opens the reads of a seat and keeps them until the measurement is done.
+/// Opens this worker's reads and keeps them open until the measurement is done.
 async fn hold(context: &Context<'_>, tails: std::ops::Range<usize>, stage: &Stage, seat: &Seat) -> Result<()> {
     let streams = context.settings.streams.unwrap_or(context.settings.tails);
     let mut opening = JoinSet::new();
@@ -124,7 +124,7 @@ async fn hold(context: &Context<'_>, tails: std::ops::Range<usize>, stage: &Stag
     while !stage.is_done.load(Ordering::Relaxed) && !seat.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Dropping the set aborts the readers: that they end now is no failure.
+    // Dropping the set aborts the readers, so their end is not counted as a failure.
     drop(holding);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Very many streams: whether appends that go round them are slower than appends to one, and what they weigh.
+//! The `many-streams` and `million-streams` scenarios: append latency over very many streams compared with one stream,
+//! and the memory cost per stream.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,12 +15,12 @@ use crate::process;
 use crate::recorder::Window;
 use crate::unit::Unit;
 
-/// Appends that go round `streams` streams.
+/// A load that appends to `streams` streams in round-robin order.
 #[derive(Debug, Clone, Copy)]
 struct Round {
     streams: usize,
     in_flight: usize,
-    /// `None`: once round, as fast as possible.
+    /// Appends per second. `None` appends once to each stream, as fast as possible.
     rate: Option<f64>,
 }
 
@@ -74,7 +75,7 @@ fn with_memory(context: &Context<'_>, measure: Measure) -> Measure {
     }
 }
 
-/// One append to each stream, which creates it.
+/// Creates the streams by appending once to each.
 fn create(context: &Context<'_>, streams: usize) -> Outcome<()> {
     let in_flight = context.settings.concurrency.unwrap_or(CREATE_CONCURRENCY);
     go_round(context, Round { streams, in_flight, rate: None })
@@ -137,5 +138,5 @@ async fn appends(context: &Context<'_>, round: Round, payload: &Payload, seat: &
 
 const RATED_CONCURRENCY: usize = 64;
 const CREATE_CONCURRENCY: usize = 256;
-/// A server that refuses this many creations is not asked for the rest.
+/// Number of failures after which a worker stops creating streams.
 const CREATE_FAILURES_MAX: u64 = 10_000;

@@ -1,4 +1,4 @@
-//! The figures: what each scenario does, what it compares itself with, and what comes out of it.
+//! The benchmark scenarios, their baselines and their results.
 
 mod busy_readers;
 mod catch_up;
@@ -25,7 +25,7 @@ use crate::settings::Settings;
 use crate::stats::LatencySummary;
 use crate::unit::Unit;
 
-/// One figure of one repetition.
+/// One result of one repetition.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Measure {
     pub(crate) name: String,
@@ -35,7 +35,7 @@ pub(crate) struct Measure {
     pub(crate) latency: Option<LatencySummary>,
     pub(crate) failures: u64,
     pub(crate) failure_kinds: BTreeMap<String, u64>,
-    /// Further numbers by name.
+    /// Additional values, by name.
     pub(crate) extra: BTreeMap<String, f64>,
 }
 
@@ -53,7 +53,7 @@ impl Measure {
         }
     }
 
-    /// With the latencies and failures of `outcome`.
+    /// Adds the latencies, failures and generator CPU use of `outcome`.
     fn seen_in<T>(mut self, outcome: &Outcome<T>) -> Self {
         self.latency = outcome.load.latencies.summary();
         self.fail(&outcome.load.failures);
@@ -62,7 +62,7 @@ impl Measure {
         let cores = outcome.cpu.as_secs_f64() / outcome.ran.as_secs_f64();
         self.extra.insert("generator_cpu_cores".to_owned(), cores);
         if outcome.load.operations > 0 {
-            // As if the threads had been as busy before and after the window as within.
+            // Assumes that the threads were as busy outside the window as within it.
             let us_per_operation = cores * outcome.seconds * 1e6 / outcome.load.operations as f64;
             self.extra.insert("generator_us_per_op".to_owned(), us_per_operation);
         }
@@ -83,7 +83,7 @@ impl Measure {
         (self.failures, self.failure_kinds) = (all.count, all.kinds);
     }
 
-    /// Compared with `value` in the same unit.
+    /// Sets a reference value, in the same unit, as the baseline.
     fn over(mut self, what: &str, value: f64) -> Self {
         self.floor = Some(Floor { what: what.to_owned(), value, unit: self.unit.name });
         self
@@ -112,7 +112,7 @@ impl Scenario {
         }
     }
 
-    /// The floor to be measured around each repetition.
+    /// Returns the baseline to measure before and after each repetition.
     pub(crate) fn floor_kind(self, settings: &Settings) -> FloorKind {
         let depth = |default: usize| settings.concurrency.unwrap_or(default).min(FLOOR_DEPTH_MAX);
         match self {
@@ -137,7 +137,7 @@ impl Scenario {
         }
     }
 
-    /// Whether later repetitions use what the first has made.
+    /// Returns true if later repetitions reuse the data of the first.
     pub(crate) const fn shares_basin(self) -> bool {
         match self {
             Self::CatchUp | Self::BusyReaders | Self::ManyStreams => true,
@@ -156,13 +156,13 @@ impl Scenario {
         }
     }
 
-    /// Whether it drives the user's server.
+    /// Returns true if the scenario sends requests to the server under test.
     pub(crate) fn needs_server(self) -> bool {
         self != Self::Null
     }
 }
 
-/// More threads than this measure the scheduler, not the device.
+/// Maximum threads of a baseline. More would measure the scheduler instead of the device.
 const FLOOR_DEPTH_MAX: usize = 256;
-/// After a failure, so that a server that is gone is not asked a million times.
+/// Pause after a failure, to avoid a tight retry loop against a server that is down.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -1,5 +1,5 @@
-//! The generator's own ceiling: the same clients against a server that does nothing. A figure near it says more
-//! about the generator than about the server.
+//! The `null` scenario: the same clients against a no-op server. A real result close to this one is limited by the
+//! generator, not the server.
 
 use super::sessions::{self, SessionLoad};
 use super::{Context, Measure, unary};

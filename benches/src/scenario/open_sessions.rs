@@ -1,4 +1,4 @@
-//! Very many open sessions that do nothing: what they cost the server in memory, and whether others feel them.
+//! The `open-sessions` scenario: the server memory used by very many idle sessions, and their effect on append latency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::process;
 use crate::recorder::Window;
 use crate::unit::Unit;
 
-/// Shared between the threads that hold sessions and the one that measures.
+/// State shared between the threads that hold the sessions and the measuring thread.
 #[derive(Debug, Default)]
 struct Stage {
     seats_ready: AtomicUsize,
@@ -23,7 +23,7 @@ struct Stage {
     is_done: AtomicBool,
 }
 
-/// A session that is only kept: a tailing read, or an append session to which nothing is sent.
+/// An idle session: a tailing read, or an append session that sends nothing.
 enum Held {
     Tail(MessageReader),
     Append { writer: FrameWriter, reader: MessageReader },
@@ -37,7 +37,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         record_bytes: settings.record_bytes_or(1 << 10),
         streams: 1,
     };
-    context.progress.label("open-sessions: appends without them");
+    context.progress.label("open-sessions: appending without sessions");
     let alone = unary::drive(context, load);
     let rss_before = settings.server_pid.and_then(process::resident_bytes);
     let stage = Arc::<Stage>::default();
@@ -55,7 +55,7 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
         }
         std::thread::sleep(if settings.quick { Duration::from_millis(500) } else { Duration::from_secs(10) });
         let rss_with = settings.server_pid.and_then(process::resident_bytes);
-        context.progress.label("open-sessions: appends beside them");
+        context.progress.label("open-sessions: appending with sessions open");
         let crowded = unary::drive(context, load);
         let open = stage.sessions_open.load(Ordering::Relaxed);
         stage.is_done.store(true, Ordering::Relaxed);
@@ -77,12 +77,12 @@ fn report(
     for (name, p99) in [("open-sessions/p50", false), ("open-sessions/p99", true)] {
         let mut measure = Measure::new(name, of(crowded, p99), Unit::MICROSECONDS)
             .seen_in(crowded)
-            .over("the same without the sessions", of(alone, p99))
+            .over("the same percentile without open sessions", of(alone, p99))
             .with("sessions", open as f64);
         measure.fail(&alone.load.failures);
         if open < wanted {
             measure.failures += 1;
-            measure.failure_kinds.insert(format!("only {open} sessions of {wanted} were open"), 1);
+            measure.failure_kinds.insert(format!("only {open} of {wanted} sessions were open"), 1);
         }
         measures.push(measure);
     }
@@ -93,7 +93,7 @@ fn report(
     measures
 }
 
-/// Opens a seat's share of the sessions, half of them append sessions, and answers nothing until the end.
+/// Opens this worker's share of the sessions, half of them append sessions, and keeps them idle until the end.
 async fn hold(context: &Context<'_>, stage: &Arc<Stage>, seat: &Seat) -> Result<()> {
     let settings = context.settings;
     let mine: Vec<usize> = seat.share(settings.tails).collect();
@@ -122,7 +122,7 @@ async fn hold(context: &Context<'_>, stage: &Arc<Stage>, seat: &Seat) -> Result<
                 Held::Tail(reader) => (reader, None),
                 Held::Append { writer, reader } => (reader, Some(writer)),
             };
-            // A client reads what it is sent; a session that has ended is one too few.
+            // Drain incoming messages like a real client. A session that ends no longer counts as open.
             while let Ok(true) = reader.fill().await {
                 while let Ok(Some(_)) = reader.next_message() {}
             }
@@ -133,7 +133,7 @@ async fn hold(context: &Context<'_>, stage: &Arc<Stage>, seat: &Seat) -> Result<
     while !stage.is_done.load(Ordering::Relaxed) && !seat.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Dropping the set aborts what it holds: that sessions end now is no failure.
+    // Dropping the set aborts the sessions, so their end is not counted as a failure.
     drop(holding);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Append sessions: single records, full batches, and many sessions at once.
+//! Append session scenarios: single records, full batches, and many concurrent sessions.
 
 use std::rc::Rc;
 
@@ -13,14 +13,14 @@ use crate::payload::Payload;
 use crate::recorder::Window;
 use crate::unit::Unit;
 
-/// How many sessions, each on a stream of its own, and how many batches each keeps in flight.
+/// The number of sessions, each on its own stream, and the number of batches that each keeps in flight.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SessionLoad {
     pub(super) sessions: usize,
     pub(super) window: usize,
 }
 
-/// The same number of records in flight in one session, and over several.
+/// Measures single-record appends with the same total in flight, first in one session and then over several.
 pub(super) fn single(context: &Context<'_>) -> Vec<Measure> {
     let settings = context.settings;
     let in_flight = settings.concurrency.unwrap_or(SINGLE_CONCURRENCY);
@@ -35,7 +35,7 @@ pub(super) fn single(context: &Context<'_>) -> Vec<Measure> {
     sessions.into_iter().map(measure).collect()
 }
 
-/// One session as full as the clients of S2 keep it.
+/// Measures one session of full batches, with the default window of S2's SDKs.
 pub(super) fn bulk(context: &Context<'_>, name: &str, record_bytes: usize) -> Vec<Measure> {
     let payload = Payload::full(context.settings.record_bytes_or(record_bytes));
     let sessions = context.settings.streams.unwrap_or(1);
@@ -43,7 +43,7 @@ pub(super) fn bulk(context: &Context<'_>, name: &str, record_bytes: usize) -> Ve
     vec![measured_in_mib(name, &drive(context, load, &payload))]
 }
 
-/// Many sessions with moderate batches.
+/// Measures many sessions with medium-sized batches.
 pub(super) fn many(context: &Context<'_>) -> Vec<Measure> {
     let payload = Payload::about(MANY_BATCH_BYTES, context.settings.record_bytes_or(1 << 10));
     let sessions = context.settings.streams.unwrap_or(MANY_SESSIONS);
@@ -92,7 +92,7 @@ async fn sessions(context: &Context<'_>, load: SessionLoad, payload: &Payload, s
 }
 
 pub(super) const SINGLE_CONCURRENCY: usize = 64;
-/// What the SDKs allow a session by default (s2-wire.md 2.7).
+/// The default limit of S2's SDKs on unacknowledged bytes per session.
 pub(super) const BULK_WINDOW_BYTES: usize = 5 << 20;
 pub(super) const MANY_SESSIONS: usize = 64;
 pub(super) const MANY_WINDOW_BYTES: usize = 256 << 10;

@@ -1,4 +1,5 @@
-//! Fan-out: many readers tail a stream that is written at a steady rate. Do they keep up, and do appends suffer?
+//! The `tail-fanout` scenario: many readers tail a stream that is written at a steady rate. It measures reader lag and
+//! append latency.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,20 +18,20 @@ use crate::payload::Payload;
 use crate::recorder::Window;
 use crate::unit::Unit;
 
-/// Shared between the writer's thread and the readers'.
+/// State shared between the writer's thread and the readers' thread.
 #[derive(Debug, Default)]
 struct Stage {
     is_created: AtomicBool,
     readers_open: AtomicUsize,
-    /// Number behind the last record once the writer is done; until then 0.
+    /// The sequence number after the last record once the writer has finished, and 0 before that.
     end: AtomicU64,
 }
 
-/// How far behind one reader was when the writer was done.
+/// The lag of one reader when the writer finished.
 #[derive(Debug, Clone, Copy)]
 struct Lag {
     records: u64,
-    /// How long it took to read the rest; longer than [`CAUGHT_UP_MAX`] when it was given up.
+    /// Time taken to read the remaining records. It exceeds [`CAUGHT_UP_MAX`] if the reader gave up.
     caught_up_after: Duration,
 }
 
@@ -65,7 +66,8 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     measures
 }
 
-/// The writer has a thread of its own: what the readers cost must not delay it in the generator.
+/// Appends while `readers` readers tail the stream. The writer has its own thread, so that the readers' client-side
+/// work does not delay it.
 fn append_with(context: &Context<'_>, payload: &Payload, readers: usize) -> Outcome<Vec<Lag>> {
     let settings = context.settings;
     context.progress.label(format!("tail-fanout: {readers} readers"));
@@ -75,7 +77,7 @@ fn append_with(context: &Context<'_>, payload: &Payload, readers: usize) -> Outc
     fleet::run(context, window, if readers == 0 { 1 } else { 2 }, async |seat| {
         let result = if seat.index == 0 {
             let end = write(context, payload, &target, readers, &stage, &seat).await;
-            // Whatever happened, the readers need not wait for more; they fail when nothing was written.
+            // Release the readers even after an error. They fail if nothing was written.
             stage.end.store(end.as_ref().copied().unwrap_or(0).max(1), Ordering::Relaxed);
             end.map(|_| Vec::new())
         } else {
@@ -105,7 +107,7 @@ async fn write(
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let rate = settings.rate.unwrap_or(BYTES_PER_SECOND / payload.size.bytes as f64);
-    // The writer's pace is its own: the readers' seat has none.
+    // The writer produces the whole rate, because the readers' thread does not append.
     let pace = crate::pace::Pace::start(Some(rate), 0, 1)?;
     let window = payload.window(super::sessions::BULK_WINDOW_BYTES);
     let end = pipeline::drive(session, payload, window, &pace, Until::WindowEnds, &seat.recorder).await?;
@@ -120,7 +122,7 @@ async fn read_all(
     stage: &Stage,
     seat: &Seat,
 ) -> Result<Vec<Lag>> {
-    // As if each were a process of its own, each has a connection of its own.
+    // Each reader has its own connection, like a separate process.
     while !stage.is_created.load(Ordering::Relaxed) && !seat.recorder.is_over() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -149,10 +151,10 @@ async fn read_all(
     }
 }
 
-/// Reads until it has everything that was written. `end` is 0 until that is known.
+/// Reads until all written records have arrived. `end` is 0 until the writer has finished.
 async fn follow(mut reader: MessageReader, end: Rc<Cell<u64>>) -> Result<Lag> {
     let mut check = Check::from(0, Vec::new());
-    // Records behind, and since when.
+    // The lag in records when the writer finished, and the time at which that was noticed.
     let mut behind: Option<(u64, Instant)> = None;
     loop {
         while let Some(message) = reader.next_message()? {
@@ -165,11 +167,11 @@ async fn follow(mut reader: MessageReader, end: Rc<Cell<u64>>) -> Result<Lag> {
                 return Ok(Lag { records, caught_up_after: since.elapsed() });
             }
             if since.elapsed() > CAUGHT_UP_MAX {
-                // Not to keep up is a figure, not a failure.
+                // Falling behind is a result, not a failure.
                 return Ok(Lag { records, caught_up_after: since.elapsed() });
             }
         }
-        // A reader at the tail gets no more data: it looks at the end again by itself.
+        // A reader at the tail receives no more data, so it must poll `end`.
         if let Ok(more) = tokio::time::timeout(POLL_INTERVAL, reader.fill()).await
             && !more?
         {

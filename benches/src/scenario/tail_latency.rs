@@ -1,4 +1,4 @@
-//! Tailing: how long after an append was sent its record reaches a reader that waits for it.
+//! The `tail-latency` scenario: the time from sending an append until a tailing reader receives the record.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -16,15 +16,15 @@ use crate::recorder::{Size, Window};
 use crate::stats::Latencies;
 use crate::unit::Unit;
 
-/// What the reader has seen.
+/// The progress of the tailing reader.
 #[derive(Debug)]
 struct Delivered {
-    /// Number behind the last record, and when that arrived.
+    /// The sequence number after the last received record, and its arrival time.
     last: Cell<(u64, Instant)>,
     more: Notify,
 }
 
-/// The next append is sent once the last one is both acknowledged and delivered.
+/// Runs the scenario. Each append is sent after the previous one has been both acknowledged and delivered.
 pub(super) fn run(context: &Context<'_>) -> Vec<Measure> {
     let settings = context.settings;
     let window = Window::lasting(settings.warmup, settings.duration);

@@ -1,4 +1,4 @@
-//! Unary appends: the latency of a lone one, and how many small ones a second.
+//! Unary append scenarios: the latency of sequential appends, and the throughput of small appends.
 
 use tokio::task::JoinSet;
 
@@ -11,7 +11,7 @@ use crate::recorder::Window;
 use crate::settings::Protocol;
 use crate::unit::Unit;
 
-/// How much, and how.
+/// The parameters of a unary append load.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UnaryLoad {
     pub(super) protocol: Protocol,
@@ -70,7 +70,7 @@ pub(super) fn drive(context: &Context<'_>, load: UnaryLoad) -> Outcome<()> {
     outcome
 }
 
-/// A stream for each group of workers that share it, made before they race to be the first on it.
+/// Creates the streams in advance, so that tasks do not race to create them.
 async fn create_streams(context: &Context<'_>, load: UnaryLoad) -> Result<()> {
     for index in 0..load.streams.min(load.in_flight) {
         admin::create_stream(&context.endpoint, &target(context, load, index)).await?;
@@ -78,12 +78,12 @@ async fn create_streams(context: &Context<'_>, load: UnaryLoad) -> Result<()> {
     Ok(())
 }
 
-/// Stream of worker `index`.
+/// Returns the stream of task `index`.
 pub(super) fn target(context: &Context<'_>, load: UnaryLoad, index: usize) -> Target {
     Target::new(&context.basin, format!("unary-{}", index % load.streams))
 }
 
-/// One seat's channels, each with one append in flight.
+/// Runs this worker's share of the channels, each with one append in flight.
 pub(super) async fn appends(context: &Context<'_>, load: UnaryLoad, payload: &Payload, seat: &Seat) -> Result<()> {
     let mine = seat.share(load.in_flight);
     let channels = Channel::open_many(&context.endpoint, load.protocol, mine.len()).await?;
@@ -110,5 +110,5 @@ pub(super) async fn appends(context: &Context<'_>, load: UnaryLoad, payload: &Pa
 }
 
 pub(super) const SMALL_CONCURRENCY: usize = 256;
-/// Small appends come from many writers.
+/// Small appends model many independent writers.
 const SMALL_STREAMS: usize = 64;

@@ -1,7 +1,9 @@
-//! Requests that the shard of a class has, and their answers. The shard may end at any moment; each is answered once all the same.
+//! In-flight requests of a storage-class shard. Each request gets exactly one reply, although the shard may close at
+//! any time.
 //!
-//! Beside other nodes an answer waits until the journal has confirmed that this node still owns the class, as those of other groups wait for a
-//! quorum (`shard/barrier.rs`): another may have taken it over, and have served since. What is true anyway does not wait.
+//! In a cluster, another node may have taken over the class and served requests since. A reply that could be stale is
+//! therefore held until the journal confirms that this node is still the owner. This is the equivalent of ReadIndex in
+//! a Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,38 +12,39 @@ use model::{Failure, Unavailable};
 
 use crate::event::{Op, Reply, ReplyTo, Request, SessionId};
 
-/// Of all fronts.
+/// The in-flight requests of all workers to one storage-class shard.
 #[derive(Debug, Default)]
 pub struct Asked {
-    /// There is no other node that could take the class over.
+    /// True if no other node could take over the class.
     is_alone: bool,
-    /// Those that the shard has not answered.
+    /// Requests to which the shard has not replied.
     open: BTreeMap<ReplyTo, Open>,
-    /// Those of them that may change something.
+    /// Number of pending requests that may modify state.
     changes_count: usize,
-    /// Sessions of which an input has failed, in whatever life of the shard; each is removed by its front.
+    /// Append sessions in which an append has failed, in any incarnation of the shard. The session's worker removes the
+    /// entry.
     poisoned: BTreeSet<SessionId>,
-    /// Answers that wait for the round that is under way, and those that wait for the next.
+    /// Replies that wait for the current ownership check. `held` has the replies that wait for the next one.
     confirming: Option<Vec<(ReplyTo, Reply, Open)>>,
     held: Vec<(ReplyTo, Reply, Open)>,
-    /// Follows that were cancelled in this burst, to be confirmed behind its answers.
+    /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
     cancelled: Vec<ReplyTo>,
     told: Vec<(ReplyTo, Told)>,
 }
 
-/// What a front hears of a request.
+/// The result of a request, as delivered to its worker.
 #[derive(Debug)]
 pub enum Told {
-    /// Its answer.
+    /// The reply to the request.
     Reply(Reply),
-    /// It was a follow, and is cancelled.
+    /// The request was a follow and has been cancelled.
     FollowOver,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Open {
     changes: bool,
-    /// It goes on where an earlier answer has ended: records that are there stay true.
+    /// The request continues an earlier read. Its reply cannot be stale, because existing records never change.
     goes_on: bool,
     session: Option<SessionId>,
 }
@@ -55,19 +58,19 @@ impl Open {
 }
 
 impl Asked {
-    /// Of a node that may be the only one.
+    /// Returns an empty tracker. `is_single_node` disables ownership checks.
     #[must_use]
     pub fn new(is_alone: bool) -> Self {
         Self { is_alone, ..Self::default() }
     }
 
-    /// Whether something is under way that may change a stream, or an answer waits.
+    /// Returns whether a mutation or an ownership check is in progress.
     #[must_use]
     pub const fn is_busy(&self) -> bool {
         self.changes_count > 0 || self.confirming.is_some()
     }
 
-    /// Takes a request, and gives it back if it is for the shard.
+    /// Registers a request. Returns it if it must be passed to the shard.
     pub fn admit(&mut self, request: Request) -> Option<Request> {
         if self.end_unanswered(&request) {
             return Some(request);
@@ -82,7 +85,7 @@ impl Asked {
         Some(request)
     }
 
-    /// Answers a request that no shard gets.
+    /// Rejects a request without passing it to a shard.
     pub fn refuse(&mut self, request: Request, why: Unavailable) {
         if !self.end_unanswered(&request) {
             self.poisoned.extend(Open::of(&request.op).session);
@@ -91,7 +94,7 @@ impl Asked {
         self.end_burst();
     }
 
-    /// Whether it is one that gets no answer.
+    /// Handles `CancelFollow` and `EndSession`, which get no reply. Returns whether the request was one of them.
     fn end_unanswered(&mut self, request: &Request) -> bool {
         if let Op::CancelFollow(token) = request.op {
             let follow = ReplyTo { token, ..request.reply_to };
@@ -99,7 +102,7 @@ impl Asked {
             self.cancelled.push(follow);
         } else if let Op::EndSession(session) = request.op {
             self.poisoned.remove(&session);
-            // Nothing more of it comes, and nobody would remove it again.
+            // The session has ended, so a later failure must not poison it: the entry would never be removed.
             if self.changes_count > 0 {
                 self.open
                     .values_mut()
@@ -112,9 +115,9 @@ impl Asked {
         true
     }
 
-    /// The shard has answered.
+    /// Processes a reply from the shard.
     pub fn answer(&mut self, to: ReplyTo, reply: Reply) {
-        // Otherwise it is a follow that was cancelled.
+        // An unknown request is a cancelled follow.
         let Some(open) = self.open.remove(&to) else { return };
         self.changes_count -= usize::from(open.changes);
         let is_appended = matches!(reply, Reply::Appended(_));
@@ -129,7 +132,8 @@ impl Asked {
         }
     }
 
-    /// Whether the journal has to be asked now. One round at a time: answers gather meanwhile, and share the next.
+    /// Returns whether the caller must start an ownership check on the journal. Only one check runs at a time, and
+    /// replies that arrive meanwhile share the next.
     pub fn begin_round(&mut self) -> bool {
         let begins = self.confirming.is_none() && !self.held.is_empty();
         if begins {
@@ -138,12 +142,14 @@ impl Asked {
         begins
     }
 
-    /// The journal was this node's when the round was begun.
+    /// Releases the replies of the current check, which has confirmed that this node owned the journal when the check
+    /// began.
     pub fn confirmed(&mut self) {
         self.confirming.take().into_iter().flatten().for_each(|(to, reply, _)| self.reply(to, reply));
     }
 
-    /// The shard is gone. Those who have changed nothing hear `why`, the others `unknown`.
+    /// Fails all requests after the shard has closed. Mutations, whose outcome is uncertain, fail with `unknown`, and
+    /// other requests with `reason`.
     pub fn give_up(&mut self, why: &Unavailable, unknown: &Unavailable) {
         let unconfirmed = self.confirming.take().into_iter().flatten().chain(std::mem::take(&mut self.held));
         let open = std::mem::take(&mut self.open);
@@ -154,17 +160,17 @@ impl Asked {
         }
     }
 
-    /// All answers of a burst are given.
+    /// Confirms the cancelled follows, after all replies of the burst.
     pub fn end_burst(&mut self) {
         self.told.extend(self.cancelled.drain(..).map(|to| (to, Told::FollowOver)));
     }
 
-    /// Answers a request that is not open here.
+    /// Queues a reply to a request that is not pending here.
     pub fn reply(&mut self, to: ReplyTo, reply: Reply) {
         self.told.push((to, Told::Reply(reply)));
     }
 
-    /// Takes what is to be told, in order.
+    /// Removes and returns the queued responses, in order.
     pub fn told(&mut self) -> impl Iterator<Item = (ReplyTo, Told)> {
         self.told.drain(..)
     }

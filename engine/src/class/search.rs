@@ -1,11 +1,14 @@
-//! A request for a stream by its name, on its way from the group of that name to the shard of its class (`model::claim`).
+//! Routing of a request by stream name, from the group that owns the name to the shard of the stream's storage class
+//! (see `model::claim`).
 //!
 //! ```text
-//! group of the name: claimed -> class, with the ticket -> the answer
-//!                    unclaimed, and it is to be created -> a ticket from the class -> a claim -> once more
-//! class: vacant -> the claim is deleted -> not found, or once more
+//! name's group: claimed   -> send to the class shard with the create token -> reply
+//!               unclaimed, and the request creates the stream -> get a token from the class -> write a claim -> retry
+//! class shard:  vacant    -> delete the claim -> not found, or retry
 //! ```
-//! Whoever asks may end between any two of these. What he leaves is a claim without a stream, which the next one finds.
+//!
+//! The requester may crash between any two steps. That leaves at most a claim without a stream, which the next request
+//! cleans up.
 
 use std::sync::Arc;
 
@@ -15,65 +18,72 @@ use model::{Failure, GroupId, Rejected, ResolvedStreamConfig, Slot};
 
 use crate::event::{ClassAsk, Op, Reply, StreamSpec, Target};
 
-/// One such request.
+/// The routing state machine of one request.
 #[derive(Debug)]
 pub struct Search {
-    /// For the group of the name.
+    /// The original operation, addressed to the group that owns the name.
     op: Op,
     stage: Stage,
     has_claimed: bool,
 }
 
-/// What whoever searches has to do.
+/// The next action for the caller of a [`ClassRouter`].
 #[derive(Debug)]
 pub enum Next {
-    /// Ask the group that this names.
+    /// Send this operation to the group that it names.
     Ask(Op),
-    /// The same in a while: others claim the name and let go of it. Or give up; nothing has happened.
+    /// Send this operation after a delay, because other requests are claiming and releasing the name. The caller may
+    /// also give up, since the request has had no effect.
     AskLater(Op),
-    /// It is answered, and by this class if that has the stream.
+    /// The final result, and the class group that holds the stream, if any.
     Done(Result<Reply, Failure>, Option<GroupId>),
 }
 
-/// Who has been asked.
+/// The step whose reply is outstanding.
 #[derive(Debug)]
 enum Stage {
-    /// The class that had the stream the last time.
+    /// The request went to the class that held the stream last time.
     Hinted(GroupId),
-    /// The group of the name.
+    /// The request went to the group that owns the name.
     Name,
-    /// This class, for a ticket.
+    /// A create token was requested from this class.
     Ticket(GroupId),
-    /// The group of the name, for a claim.
+    /// A claim was sent to the group that owns the name.
     Claim,
-    /// The class that has claimed it.
+    /// The request went to the class that holds this claim.
     Class(Claim),
-    /// The group of the name, to delete the claim. This follows whatever it says: if the claim stays, the next one finds it.
+    /// The group that owns the name is deleting the claim. The boxed step follows whatever the result, because the next
+    /// request cleans up a remaining claim.
     Release(Box<Next>),
 }
 
 impl Search {
-    /// Begins one, and says what to ask first. `hint` is the class that has answered the last one for this name: a wrong one costs time only.
+    /// Starts routing, and returns the first operation to send. `hint` is the class that served the previous request
+    /// for this name. A wrong hint only costs time.
     ///
     /// # Panics
-    /// When the op is for no stream.
+    ///
+    /// If `op` does not target a stream.
     #[must_use]
     pub fn begin(op: Op, hint: Option<GroupId>) -> (Self, Op) {
-        // Whoever deletes a stream needs its claim.
+        // A deletion needs the stream's claim, so it must start at the name's group.
         let hint = hint.filter(|_| !matches!(op, Op::DeleteStream { .. }));
         let search = Self { op, stage: hint.map_or(Stage::Name, Stage::Hinted), has_claimed: false };
         let first = hint.map_or_else(|| search.op.clone(), |group| search.sent_to(group, Ticket::default()));
         (search, first)
     }
 
-    /// Takes the answer to what was asked last. New streams of a class are spread over `shards_count` shards; none while some node does not know classes.
+    /// Processes the result of the last operation and returns the next step.
+    ///
+    /// New streams of a class are spread over `shards_count` shards. The count is 0 while any node does not support
+    /// class shards.
     pub fn answered(&mut self, answer: Result<Reply, Failure>, shards_count: impl FnOnce() -> u8) -> Next {
         match (std::mem::replace(&mut self.stage, Stage::Name), answer) {
             (Stage::Hinted(_), Err(Failure::Elsewhere(_)))
             | (Stage::Claim, Ok(_) | Err(Failure::Elsewhere(_) | Failure::Rejected(Rejected::StreamExists(..)))) => {
                 Next::Ask(self.op.clone())
             }
-            // Its claim may be gone already, and the name another stream's.
+            // The claim may already be deleted, and the name may belong to a new stream.
             (Stage::Hinted(_), Err(Failure::Rejected(Rejected::StreamDeleting(..)))) if planted!(true, HintOutlivesStream => false) => {
                 Next::Ask(self.op.clone())
             }
@@ -90,25 +100,27 @@ impl Search {
                 let spec = StreamSpec { config: Arc::new(ResolvedStreamConfig::of_claim(group)), cipher: None };
                 Next::Ask(Op::CreateStream { target: self.target().clone(), spec, request_key: Some(ticket.0) })
             }
-            (Stage::Ticket(_), Ok(reply)) => unreachable!("the request for a ticket was answered with {reply:?}"),
+            (Stage::Ticket(_), Ok(reply)) => unreachable!("unexpected reply to a create token request: {reply:?}"),
             (Stage::Name, answer) | (Stage::Ticket(_) | Stage::Claim, answer @ Err(_)) => Next::Done(answer, None),
             (Stage::Class(claim), answer) => self.class_answered(claim, answer),
             (Stage::Release(next), _) => *next,
         }
     }
 
-    /// The stream, as the group of its name is asked for it.
+    /// Returns the stream, as addressed to the group that owns its name.
     ///
     /// # Panics
-    /// As [`Search::begin`].
+    ///
+    /// See [`ClassRouter::begin`].
     #[must_use]
     pub const fn target(&self) -> &Target {
-        self.op.target().expect("it is for a stream")
+        self.op.target().expect("the operation targets a stream")
     }
 
     fn want_ticket(&mut self, class: GroupId, shards_count: u8) -> Next {
         if shards_count == 0 {
-            let why = "a node of the cluster has no tier, or runs a version that does not know where this storage class is kept: see to that first";
+            let why = "cannot create a stream of this storage class: a cluster node has no tier configured, or runs a \
+             version without storage-class shards; configure or upgrade that node first";
             return Next::Done(Err(Rejected::Invalid(why.to_owned()).into()), None);
         }
         let Target { basin, stream, .. } = self.target();
@@ -127,7 +139,7 @@ impl Search {
             })
         };
         let then = match answer {
-            // The name is free when the claim has gone, like any that was deleted.
+            // As for any deleted stream, the name becomes available once the claim is deleted.
             Err(failure) if is_vacant(&failure) && self.op.creates() => Next::AskLater(self.op.clone()),
             Err(failure) if is_vacant(&failure) => Next::Done(Err(not_found()), None),
             Ok(reply) if matches!(self.op, Op::DeleteStream { .. }) => Next::Done(Ok(reply), None),
@@ -140,13 +152,13 @@ impl Search {
 
     fn sent_to(&self, group: GroupId, ticket: Ticket) -> Op {
         let mut sent = self.op.clone();
-        let to = sent.target_mut().expect("it is for a stream");
+        let to = sent.target_mut().expect("the operation targets a stream");
         (to.group, to.ticket) = (group, ticket);
         sent
     }
 }
 
-/// What a class has answered ends the search.
+/// Ends the routing with the result from a class shard.
 fn found_in(group: GroupId, answer: Result<Reply, Failure>) -> Next {
     let has_it = matches!(answer, Ok(_) | Err(Failure::Rejected(_)));
     Next::Done(answer, has_it.then_some(group))

@@ -1,7 +1,7 @@
-//! The committed basins of the node, as every front may look them up without asking a shard.
+//! The node's directory of committed basins, which workers read without a request to a shard.
 //!
-//! Promise: a change is visible here before any reply that a shard gives after it. The lock is held for a lookup or a
-//! page of a listing, never across anything that waits.
+//! Guarantee: a change is visible here before any reply that the shard sends after the change. The lock is held for one
+//! lookup or one page of a listing, and never across a blocking call.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,19 +11,19 @@ use model::{BasinName, NamePrefix};
 
 use crate::event::{BasinChange, BasinInfo};
 
-/// All basins, by name. Bounded by what shard 0 admits.
+/// All basins by name. Shard 0 bounds their number.
 #[derive(Debug, Default)]
 pub struct BasinDirectory(RwLock<BTreeMap<BasinName, Arc<BasinInfo>>>);
 
 impl BasinDirectory {
-    /// The basin of this name, if there is one (it may be on its way out: `deleted_at_ms`).
+    /// Returns the basin with this name. If it is being deleted, `deleted_at_ms` is set.
     #[must_use]
     pub fn get(&self, basin: &BasinName) -> Option<Arc<BasinInfo>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(basin).cloned()
     }
 
-    /// Up to `limit` basins whose names begin with `prefix` and come after `start_after`, in order; true when there are
-    /// more of them.
+    /// Returns, in order, up to `limit` basins whose names start with `prefix` and sort after `start_after`. The flag
+    /// is true if more basins match.
     #[must_use]
     pub fn list(&self, prefix: &NamePrefix, start_after: &NamePrefix, limit: usize) -> (Vec<Arc<BasinInfo>>, bool) {
         let (prefix, start_after): (&str, &str) = (prefix.as_ref(), start_after.as_ref());
@@ -37,7 +37,7 @@ impl BasinDirectory {
         (page, matching.next().is_some())
     }
 
-    /// Takes over a change.
+    /// Applies a committed change.
     pub(super) fn apply(&self, change: BasinChange) {
         let mut basins = self.0.write().unwrap_or_else(PoisonError::into_inner);
         match change {

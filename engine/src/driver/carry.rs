@@ -1,8 +1,9 @@
-//! Carries events to a shard and its effects out: what all drivers do, but for the waiting.
+//! The event loop that all drivers share: it delivers events to a shard and executes the shard's effects. Drivers
+//! differ only in how they wait.
 //!
-//! A *burst* is everything that is there at one time: the ends of device work, messages, requests. The shard takes it
-//! event by event, then hears [`Event::BurstEnd`]; then all effects are carried out in order, and only then are fronts
-//! and other shards woken, each once.
+//! A *burst* is all input that is available at one time: I/O completions, messages and requests. The shard processes it
+//! event by event, followed by [`Event::BurstEnd`]. The loop then executes all effects in order, and finally wakes each
+//! affected worker and shard once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -28,11 +29,11 @@ use crate::event::{
     Conditions, Effect, Effects, Event, GroupMessage, LogReadId, Mail, Now, Op, PeerMessage, PrepareFailure,
     ReadFailure, Reply, ReplyTo, TableJob, TierDone,
 };
-use crate::format::peer::Copy as SnapshotMessage;
+use crate::format::peer::Copy;
 use crate::log::Lsn;
 use crate::shard::{LongestSteps, ReplicationShown, Shard, ShardStats, SnapshotProgress, StepKind};
 
-/// A state machine that a driver can run. The second one, in the tests, needs no log format to keep a device busy.
+/// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
 pub(super) trait Machine: Debug {
     /// See [`Shard::start`].
     fn start(&mut self, now: Now, effects: &mut Effects);
@@ -84,31 +85,31 @@ impl Machine for Shard {
     }
 }
 
-/// How a driver goes on after a burst without work.
+/// The action that a driver takes after a burst with no more work.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// Something came: no rest.
+    /// New input has arrived, so run another burst.
     None,
-    /// Until the doorbell is readable, or until this time on the clock of [`Now::mono_us`].
+    /// Sleep until the doorbell is readable, or until this time on the clock of [`Now::mono_us`].
     Until(Option<u64>),
-    /// For good.
+    /// The shard is stopping, so exit the loop.
     Stop,
 }
 
-/// How the writes of a burst are made.
+/// The way in which the writes of a burst are issued.
 #[derive(Debug, Clone, Copy)]
 enum Way {
-    /// By the device, while the shard goes on.
+    /// Submit them to the device asynchronously.
     Device,
-    /// On this thread: that saves two thread switches, and costs that nothing else is done meanwhile. Never beside other nodes, which wait
-    /// for a word that this one is still there, however long the device takes.
+    /// Write synchronously on this thread, which saves two thread switches but blocks other work. Never used in a
+    /// cluster, where peers expect heartbeats however slow the device is.
     Here,
-    /// By the device, when the next burst begins. Other nodes are sent the entry first: their copy has the network before it, there and back,
-    /// so it is theirs that an append waits for.
+    /// Submit the write at the start of the next burst, after the entry has been sent to the followers. Their
+    /// acknowledgements include a network round trip, so they determine the latency of the append.
     BehindMail,
 }
 
-/// A shard, its device and its place in the node.
+/// The event loop of one shard, with its device and its connections to the rest of the node.
 #[derive(Debug)]
 pub(super) struct Carrier<M, D> {
     machine: M,
@@ -117,33 +118,34 @@ pub(super) struct Carrier<M, D> {
     housekeeper: Housekeeper,
     seat: Seat,
     effects: Effects,
-    /// Ended work that the machine has not heard of.
+    /// Completions that have not been delivered to the state machine yet.
     ended: Vec<Completion>,
-    /// What other nodes are told in this burst, without frames.
+    /// Raft messages of this burst that carry no frames, batched by peer.
     together: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
     /// The health reports of this burst. They are batched separately, because equal reports are encoded once.
     reports: BTreeMap<ReplicaId, Vec<(GroupId, PeerMessage)>>,
-    /// Writes of this burst; between two bursts, the one that goes [`Way::BehindMail`].
+    /// Writes of this burst. Between bursts, holds the write deferred by [`WriteMode::AfterReplication`].
     writes: Vec<ExtentWrite>,
-    /// Follows that were cancelled in this burst, to be confirmed behind its answers.
+    /// Follow requests cancelled in this burst. The cancellations are confirmed after the burst's replies.
     cancelled: Vec<(u16, u64)>,
     timer_at_us: Option<u64>,
-    /// By target: messages that found its queue full. Few: one per group for every basin that is being deleted.
+    /// Messages that did not fit in the destination shard's queue, indexed by shard. There is at most one per group for
+    /// each basin that is being deleted.
     outbox: Vec<VecDeque<(GroupId, GroupMessage)>>,
-    /// By front, by shard: woken at the end of the burst.
+    /// Workers to wake at the end of the burst. `wake_shards` is the same for shards.
     wake_fronts: Vec<bool>,
     wake_shards: Vec<bool>,
-    /// The lane to begin with, so that no front is always first.
+    /// The lane to poll first. It rotates for fairness between workers.
     first_lane: usize,
-    /// Requests taken since the last write was handed out.
+    /// Number of requests received since the last write was issued.
     requests_since_write: usize,
-    /// See [`Carrier::way_to_write`].
+    /// See [`EventLoop::choose_write_mode`].
     write_here_requests_max: usize,
     drain_told: bool,
     shown_us: u64,
-    /// Nothing has happened since.
+    /// True if nothing has happened since the statistics were last published.
     is_shown: bool,
-    /// State after the previous burst.
+    /// Snapshot progress after the previous burst.
     snapshot: SnapshotProgress,
     /// The health conditions that were logged last.
     health: Conditions,
@@ -152,7 +154,7 @@ pub(super) struct Carrier<M, D> {
     latency: LatencyMonitor,
 }
 
-/// What steps take in processor time.
+/// Measures the CPU time of steps.
 #[derive(Debug, Default)]
 struct Measure {
     watch: Stopwatch,
@@ -170,11 +172,12 @@ impl Measure {
     }
 }
 
-/// What was last said about work that failed and is tried again, by a full log with every write.
+/// Rate limiter for log lines about retried failures, which a full log can cause on every write. Holds the last logged
+/// reason and time for each operation.
 #[derive(Debug, Default)]
 struct Told([(String, u64); WORKS_COUNT]);
 
-/// Work that is tried again.
+/// An operation that the shard retries after a failure.
 #[derive(Debug, Clone, Copy)]
 enum TriedAgain {
     Segment,
@@ -185,7 +188,8 @@ enum TriedAgain {
 }
 
 impl Told {
-    /// Whether to say it, since it is something else or long ago. Which file or object it was is nothing else.
+    /// Returns whether to log a failure: its reason has changed, or the interval has elapsed. Failures of reads and
+    /// uploads count as the same whichever file or object they name.
     fn is_news(&mut self, work: TriedAgain, reason: &str, now_us: u64) -> bool {
         let (told, at_us) = &mut self.0[work as usize];
         let is_same = *told == reason || matches!(work, TriedAgain::Read | TriedAgain::Tier) && !told.is_empty();
@@ -197,7 +201,7 @@ impl Told {
     }
 }
 
-/// What of an event has failed and is tried again, and why.
+/// Returns the operation and the reason if `event` reports a failure that will be retried.
 fn failure(event: &Event) -> Option<(TriedAgain, &str)> {
     match event {
         Event::SegmentFailed { reason, .. } => Some((TriedAgain::Segment, reason)),
@@ -256,13 +260,13 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
     }
 
-    /// Makes writes on this thread only for so many requests: a thread that also serves connections does better to go on
-    /// with the others.
+    /// Limits blocking writes to extents with at most `requests_max` requests. A thread that also serves connections
+    /// should otherwise keep serving them.
     pub(super) const fn write_here_for(&mut self, requests_max: usize) {
         self.write_here_requests_max = requests_max;
     }
 
-    /// Lets the machine begin. Once, before the first burst.
+    /// Starts the state machine. Call this once, before the first burst.
     pub(super) fn start(&mut self) {
         let now = self.seat.shared.clock.now();
         self.machine.start(now, &mut self.effects);
@@ -270,7 +274,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         self.show(now.mono_us);
     }
 
-    /// Takes one burst; returns how many things were in it.
+    /// Processes one burst and returns the number of events in it.
     pub(super) fn burst(&mut self) -> usize {
         if self.holds_write() {
             self.hand_to_device();
@@ -297,13 +301,13 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         count
     }
 
-    /// Whether a write waits for the next burst, so that what other nodes were told can leave before it.
+    /// Returns whether a write is deferred to the next burst, so that messages to peers can be sent first.
     pub(super) const fn holds_write(&self) -> bool {
         !self.writes.is_empty()
     }
 
-    /// Called after a burst with little work, or none. Unless it returns [`Rest::None`], the next thing that comes rings the doorbell,
-    /// and the driver calls [`Carrier::woken`] after its rest.
+    /// Prepares to sleep after a burst with little or no work. Unless this returns [`IdleAction::Continue`], the next
+    /// input rings the doorbell, and the driver must call [`EventLoop::on_wake`] after sleeping.
     pub(super) fn rest(&mut self) -> Rest {
         if self.stopped() {
             return Rest::Stop;
@@ -319,29 +323,30 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         Rest::Until([self.timer_at_us, retry_at_us, show_at_us].into_iter().flatten().min())
     }
 
-    /// The driver's rest is over.
+    /// Reports that the driver has woken up.
     pub(super) fn woken(&self) {
         self.seat.inbox().doorbell.awake();
     }
 
-    /// Whether the thread shall end.
+    /// Returns whether the loop must exit.
     pub(super) fn stopped(&self) -> bool {
         self.seat.inbox().stop.load(Ordering::Acquire)
     }
 
-    /// Whether something is under way whose end will ring the doorbell.
+    /// Returns whether I/O is in flight whose completion will ring the doorbell.
     pub(super) fn is_waiting_for_device(&self) -> bool {
         self.device.in_flight() > 0
     }
 
-    /// Shows what it has come to, unless that was done a moment ago: then it returns when to do it. It costs a tenth of a small request.
+    /// Publishes the statistics. If they were published recently, returns the time at which to do so instead, because
+    /// publishing costs a tenth of a small request.
     fn show_soon(&mut self) -> Option<u64> {
         if self.is_shown {
             return None;
         }
         let (now_us, due_us) = (self.seat.shared.clock.mono_us(), self.shown_us + SHOW_US);
         if !self.drain_told && now_us < due_us {
-            // Other nodes say something before long.
+            // In a cluster, the next heartbeat wakes the loop soon enough.
             return self.seat.shared.peers.is_none().then_some(due_us);
         }
         self.show(now_us);
@@ -363,19 +368,19 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
     }
 
-    /// Whether something has come, or ended.
+    /// Returns whether any input or completion is waiting.
     fn has_news(&mut self) -> bool {
         self.seat.inbox().has_any(self.drain_told) || self.device.has_ended() || !self.ended.is_empty()
     }
 
-    /// Whether a burst may find something.
+    /// Returns whether a burst may have work to do.
     fn has_work(&mut self) -> bool {
         self.has_news()
             || self.outbox.iter().any(|queue| !queue.is_empty())
             || self.timer_at_us.is_some_and(|at_us| at_us <= self.seat.shared.clock.mono_us())
     }
 
-    /// Hands the machine everything that is there; returns how much that was, and the time behind it.
+    /// Delivers all available events to the state machine. Returns their number and the time afterwards.
     fn take(&mut self, now: Now) -> (usize, Now) {
         let Self { machine, device, files, seat, effects, ended, told, measure, .. } = self;
         let inbox = seat.inbox();
@@ -392,10 +397,10 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                     if let Some((work, reason)) = failure(&event)
                         && told.is_news(work, reason, now.mono_us)
                     {
-                        tracing::warn!("shard {}: {reason}; it is tried again", seat.shard.0);
+                        tracing::warn!(shard = seat.shard.0, operation = ?work, error = %reason, "storage operation failed; retrying");
                     }
                     if let Event::SegmentFailed { why: PrepareFailure::NotNow, .. } = event {
-                        // The next attempt finds a descriptor more.
+                        // Free a file descriptor for the retry.
                         files.close_idle();
                     }
                     step(event);
@@ -407,7 +412,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 Completion::Fatal(reason) => stop_on_device_failure(&reason),
             }
         }
-        // No more than one lap: what comes meanwhile is for the next burst.
+        // Take only the messages that are already queued. Later ones belong to the next burst.
         for _ in 0..inbox.messages.len() {
             let Some((to, message)) = inbox.messages.pop() else { break };
             step(Event::Group { to, message });
@@ -436,7 +441,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
         count += usize::from(self.outbox.iter().any(|queue| !queue.is_empty()) && self.retry_outbox());
         count += self.take_requests(now);
-        // Behind a lone one the clock that was just read is as good: it costs as much as the step.
+        // After a single event, reuse the timestamp: reading the clock costs as much as the step.
         (count, if count > 1 { self.seat.shared.clock.now() } else { now })
     }
 
@@ -465,7 +470,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         taken
     }
 
-    /// Carries out all effects, in order, and wakes whom they concern.
+    /// Executes all effects in order, and wakes the affected workers and shards.
     fn carry_out(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain() {
@@ -484,7 +489,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
         match way {
             Way::Here => {
-                // Whoever was answered need not wait for the device.
+                // Wake the workers first, so that finished replies do not wait for the write.
                 self.wake();
                 for write in self.writes.drain(..) {
                     self.ended.push(write.perform(self.seat.shared.durability));
@@ -498,8 +503,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
     }
 
-    /// How the writes of this burst are made. Only a lone one is worth a way of its own: small, for few requests, nothing under way, nobody
-    /// waiting to be heard.
+    /// Chooses how to issue the writes of this burst. Only a lone write gets special treatment: it is small and covers
+    /// few requests, no I/O is in flight, and no requests are queued.
     fn way_to_write(&self) -> Way {
         let is_lone = self.writes.len() == 1
             && self.writes[0].bytes.len() <= self.seat.shared.write_here_bytes_max
@@ -545,7 +550,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 self.housekeeper.give_tables(job);
             }
             Effect::Tier(job) => {
-                let tier = self.seat.shared.tier.as_ref().expect("only a shard with a tier asks for it");
+                let tier = self.seat.shared.tier.as_ref().expect("only a shard with a tier emits tier jobs");
                 let inbox = Arc::clone(self.seat.inbox());
                 tier.give(TierOrder::new(
                     (self.seat.shard, self.seat.shared.throttle.clone()),
@@ -571,7 +576,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 }
             }
             Effect::SendPeer { to, group, message, frames } => {
-                if let PeerMessage::Copy(SnapshotMessage::Rows { next: None, .. }) = message {
+                if let PeerMessage::Copy(Copy::Rows { next: None, .. }) = message {
                     self.peers().leaders.snapshot_events.record(SnapshotEvent::Sent(to), group);
                 }
                 if matches!(message, PeerMessage::Health(_)) {
@@ -583,9 +588,9 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 }
             }
             Effect::SendGroup { to, message } => {
-                let shard = self.seat.shared.routes.shard(to).expect("one node has all groups");
+                let shard = self.seat.shared.routes.shard(to).expect("every node has all groups");
                 if let Some(peers) = &self.seat.shared.peers {
-                    // Whoever leads it hears it.
+                    // Broadcast the message. The node that leads the group processes it.
                     let front = self.front_with_links();
                     peers.post_all(front, to, &message);
                     self.wake_fronts[front] = true;
@@ -597,7 +602,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
     }
 
     fn peers(&self) -> &PeerLanes {
-        self.seat.shared.peers.as_ref().expect("only a node with peers has something for them")
+        self.seat.shared.peers.as_ref().expect("only a node with peers emits peer effects")
     }
 
     fn post(&mut self, to: ReplicaId, mail: Mail) {
@@ -606,7 +611,8 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         self.wake_fronts[front] = true;
     }
 
-    /// The front that sends what this shard has for other nodes: with the inline driver the one that it runs on.
+    /// Returns the worker that sends this shard's messages to peers. With the inline driver, the shard runs on that
+    /// worker.
     fn front_with_links(&self) -> usize {
         usize::from(self.seat.shard.0) % self.seat.shared.fronts.len()
     }
@@ -618,7 +624,7 @@ impl<M: Machine, D: Device> Carrier<M, D> {
                 self.device.read(if self.seat.shared.throttle.is_active() { read.in_parts() } else { read });
             }
             Err(error) => {
-                let reason = format!("open a file of the log for reading: {error}");
+                let reason = format!("cannot open a log file for reading: {error}");
                 let failure =
                     if is_shortage(&error) { ReadFailure::NotNow(reason) } else { ReadFailure::Device(reason) };
                 self.ended.push(Completion::Event(Event::LogRead { id, result: Err(failure) }));
@@ -626,12 +632,12 @@ impl<M: Machine, D: Device> Carrier<M, D> {
         }
     }
 
-    fn answer(&mut self, front: u16, answer: Answer) {
-        self.seat.inbox().lanes[usize::from(front)].put(answer);
+    fn answer(&mut self, front: u16, response: Answer) {
+        self.seat.inbox().lanes[usize::from(front)].put(response);
         self.wake_fronts[usize::from(front)] = true;
     }
 
-    /// Moves messages to their target, as far as it has room; true when some went.
+    /// Moves queued messages to shard `to` until its inbox is full. Returns whether any were moved.
     fn send_outbox(&mut self, to: ShardId) -> bool {
         let queue = &mut self.outbox[usize::from(to.0)];
         let mut sent = false;
@@ -665,15 +671,15 @@ impl<M: Machine, D: Device> Carrier<M, D> {
     }
 }
 
-/// Requests of one burst: some hundred microseconds of work, so that ended writes are heard of in time.
+/// Maximum requests per burst. They take a few hundred microseconds, so write completions are handled promptly.
 const BURST_REQUESTS_MAX: usize = 1024;
-/// Requests between two looks at the clock.
+/// Number of requests between two clock reads.
 const CLOCK_STEPS: usize = 64;
-/// How old the shown figures of a busy shard get.
+/// Maximum age of a busy shard's published statistics, in microseconds.
 pub(super) const SHOW_US: u64 = 50_000;
-/// Kinds of [`TriedAgain`].
+/// Number of [`RetriedOperation`] variants.
 const WORKS_COUNT: usize = 5;
-/// How often the same failure is logged.
+/// Minimum interval between log lines for the same failure, in microseconds.
 const TELL_US: u64 = 10_000_000;
-/// When to try again to give a shard with a full queue its messages.
+/// Delay before resending messages to a shard whose queue was full, in microseconds.
 const RETRY_US: u64 = 1000;

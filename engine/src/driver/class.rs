@@ -1,10 +1,13 @@
-//! Runs a shard of a storage class, on a thread of its own: a shard whose log is a journal in buckets (ADR 0031).
+//! The driver of a storage-class shard, whose log is a journal in object storage (ADR 0031). Each such shard has its
+//! own thread.
 //!
 //! ```text
-//! this node leads its host group -> the journal is opened, which fences whoever had it -> recovery -> it serves
-//!   -> another node leads, the buckets are away, or the node stops -> all that is open is answered, and nothing is left here
+//! this node leads the host group -> open the journal, which fences the previous owner -> recover -> serve
+//!   -> leadership moves, the buckets fail or the node stops -> fail all pending requests and drop the local state
 //! ```
-//! That group ([`model::Routes::host_of`]) only says who tries. That two never both acknowledge is the journal's doing.
+//!
+//! The host group ([`model::Routes::host_of`]) only selects the node that tries to open the shard. The journal's
+//! fencing guarantees that two nodes never both acknowledge writes.
 
 mod life;
 
@@ -27,22 +30,22 @@ use crate::class::{Asked, Told};
 use crate::event::{ClassAsk, Event, GroupMessage, Mail, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::{ShardConfig, ShardStats};
 
-/// What the shard of a class is made of, each time that it is.
+/// Everything needed to open a storage-class shard.
 #[derive(Debug, Clone)]
 pub(super) struct ClassRoom {
     pub(super) seat: Seat,
     pub(super) group: GroupId,
     pub(super) config: ShardConfig,
     pub(super) journals: JournalDesk,
-    /// Has a directory for each life, with copies of what the buckets have.
+    /// Scratch directory. Each incarnation of the shard keeps local copies of the journal's files in a subdirectory.
     pub(super) dir: PathBuf,
 }
 
-/// Starts the thread. It ends when its inbox says so.
+/// Starts the shard's thread, which runs until the inbox's stop flag is set.
 pub(super) fn start(room: ClassRoom) -> std::io::Result<JoinHandle<()>> {
     thread::Builder::new().name(format!("class-{}", room.name())).spawn(move || {
         let _guard = StopOnPanic;
-        // What a process has left that was killed.
+        // Remove files left by a killed process.
         let _ = std::fs::remove_dir_all(&room.dir);
         Owner::new(room).run();
     })
@@ -50,41 +53,42 @@ pub(super) fn start(room: ClassRoom) -> std::io::Result<JoinHandle<()>> {
 
 impl ClassRoom {
     fn name(&self) -> &'static str {
-        self.group.class_name().expect("it is the group of a class")
+        self.group.class_name().expect("the group belongs to a storage class")
     }
 
-    /// The term in which this node is to own the class; the same for ever where it is alone.
+    /// Returns the term in which this node leads the host group, if it does. On a single node this is always 0.
     fn term(&self) -> Option<u64> {
         self.seat.shared.peers.as_ref().map_or(Some(0), |peers| peers.leaders.term_here(self.group))
     }
 }
 
-/// This node's part in a class.
+/// Opens and closes one storage-class shard as this node gains and loses ownership of it.
 struct Owner {
     room: ClassRoom,
-    /// See [`ClassRoom::term`]: that of `state`.
+    /// The term to which `state` belongs. See [`ClassShardSetup::term`].
     term: Option<u64>,
     state: State,
     lives_count: u64,
-    /// Requests that were taken and not dealt with, in order. Bounded by the lanes.
+    /// Received requests that have not been processed, in order. The lanes bound their number.
     waiting: VecDeque<Request>,
     asked: Asked,
-    /// Basins to be dropped as soon as there is a shard; the last [`DROPS_MAX`]. Who is not answered says it again.
+    /// Basins to drop once the shard is open. Only the latest [`DROPS_MAX`] are kept. The metadata group resends
+    /// unacknowledged drops.
     drops: VecDeque<BasinId>,
     shown_us: u64,
-    /// When a failure was logged last.
+    /// Time at which a failure was last logged.
     told_us: Option<u64>,
-    /// The first and the last of failures that have followed each other.
+    /// Times of the first and the last failure in the current series.
     failed_us: Option<(u64, u64)>,
 }
 
 enum State {
-    /// It is another node's, or it is opened at this time.
+    /// Another node owns the shard, or this node waits until `until_us` before opening it.
     Closed {
         until_us: u64,
     },
     Opening(Receiver<Result<Option<Box<Life>>, String>>),
-    /// Nobody has ever made a stream of the class: it has no journal, and costs nothing.
+    /// No stream of this class was ever created, so it has no journal and incurs no cost.
     Unused,
     Open(Box<Life>),
 }
@@ -127,7 +131,7 @@ impl Owner {
         }
     }
 
-    /// When there is something to do though nothing come.
+    /// Returns the time of the next timed action, if there is one.
     fn next_us(&self) -> Option<u64> {
         let late_us = self.waiting.front().map(|first| first.arrived_us + WAIT_US);
         match &self.state {
@@ -137,13 +141,13 @@ impl Owner {
         }
     }
 
-    /// Deals with all that has come. `term` is the one in which this node is to own the class now.
+    /// Processes all pending input. `term` is the term in which this node should now own the shard, if any.
     fn turn(&mut self, now: Now, term: Option<u64>) {
         let inbox = Arc::clone(self.room.seat.inbox());
         for lane in &inbox.lanes {
             self.waiting.extend(std::iter::from_fn(|| lane.take()).take(BURST_REQUESTS_MAX));
         }
-        // Only nodes that are not of this program send other mail.
+        // A correct peer sends only group messages to a class shard.
         let mailed = std::iter::from_fn(|| inbox.heard.pop())
             .filter_map(|(_, mail)| if let Mail::Group(to, message) = mail { Some((to, message)) } else { None });
         for (_, message) in std::iter::from_fn(|| inbox.messages.pop()).chain(mailed) {
@@ -158,7 +162,7 @@ impl Owner {
         }
         self.hear_opened(now);
         self.serve(now, term == self.term);
-        // What was accepted is brought to its end first: it is safe, or the journal says that it is not.
+        // Let accepted writes finish first. Each either becomes durable or is rejected by the journal.
         if term != self.term && !self.asked.is_busy() {
             self.asked.give_up(&self.why_not_here(), &Unavailable::Unheard);
             (self.term, self.state) = (term, State::Closed { until_us: 0 });
@@ -189,7 +193,7 @@ impl Owner {
         }
     }
 
-    /// Gives the shard what there is for it, and requests if it `is_ours`.
+    /// Delivers completions to the shard, and also requests if this node still owns it.
     fn serve(&mut self, now: Now, is_ours: bool) {
         let State::Open(life) = &mut self.state else { return };
         life.hear(now);
@@ -226,12 +230,12 @@ impl Owner {
             return shared.fronts[0].ring();
         }
         let inbox = &shared.inboxes[usize::from(METADATA_SHARD.0)];
-        // If it is full, this is asked for again.
+        // If the queue is full, the metadata group resends its request.
         let _ = inbox.messages.push((GroupId::METADATA, message));
         inbox.doorbell.ring();
     }
 
-    /// Begins to open the journal when that is due.
+    /// Starts opening the journal if an attempt is due.
     fn open_in_time(&mut self, now: Now) {
         let is_due = match &self.state {
             State::Closed { until_us } => self.term.is_some() && now.mono_us >= *until_us,
@@ -246,7 +250,7 @@ impl Owner {
         self.lives_count += 1;
         let (room, dir) = (self.room.clone(), self.room.dir.join(self.lives_count.to_string()));
         let (done, opened) = bounded(1);
-        // Nobody waits for its end: a bucket may take long, and whoever stops has nothing to lose there.
+        // The thread is never joined: the bucket may be slow, and abandoning the attempt at shutdown loses nothing.
         let opening = thread::Builder::new().name("class-opens".to_owned()).spawn(move || {
             let _guard = StopOnPanic;
             let _ = done.send(Life::open(&room, dir, begin).map(|life| life.map(Box::new)));
@@ -254,7 +258,7 @@ impl Owner {
         });
         match opening {
             Ok(_) => self.state = State::Opening(opened),
-            Err(error) => self.fail(now, &format!("cannot start a thread: {error}")),
+            Err(error) => self.fail(now, &format!("cannot start the thread that opens the journal: {error}")),
         }
     }
 
@@ -262,14 +266,14 @@ impl Owner {
         let State::Opening(opened) = &self.state else { return };
         match opened.try_recv() {
             Ok(Ok(Some(mut life))) => {
-                tracing::info!(streams = life.stats().streams_count, "this node has the class {}", self.room.name());
+                tracing::info!(class = self.room.name(), streams = life.stats().streams_count, "acquired storage-class shard");
                 life.start(now);
                 (self.state, self.told_us) = (State::Open(life), None);
             }
             Ok(Ok(None)) => {
                 self.state = State::Unused;
                 self.drops.iter().for_each(|it| self.tell_metadata(GroupMessage::BasinDropped(*it, self.room.group)));
-                // A name is claimed, so there was a journal: these are other buckets.
+                // A claimed name implies that a journal existed, so this node is configured with different buckets.
                 self.refuse_waiting(|request| request.op.target().is_some(), &Unavailable::TierAway);
             }
             Ok(Err(why)) => self.fail(now, &why),
@@ -277,7 +281,7 @@ impl Owner {
         }
     }
 
-    /// Answers those who would wait in vain, or need no shard.
+    /// Replies to the waiting requests that cannot be served, have timed out or need no shard.
     fn turn_away(&mut self, now: Now, term: Option<u64>) {
         if term.is_none() {
             return self.refuse_waiting(|_| true, &self.why_not_here());
@@ -312,18 +316,18 @@ impl Owner {
         }
     }
 
-    /// The journal is of no use, for now.
+    /// Closes the shard after a journal failure, and schedules a retry.
     fn fail(&mut self, now: Now, why: &str) {
         if self.room.term() == self.term {
             if self.told_us.is_none_or(|at_us| now.mono_us >= at_us + TELL_US) {
-                tracing::warn!("streams of the class {} are not served: {why}; it is tried again", self.room.name());
+                tracing::warn!(class = self.room.name(), error = %why, "storage class unavailable; retrying");
                 self.told_us = Some(now.mono_us);
             }
             self.asked.give_up(&Unavailable::TierAway, &Unavailable::TierLate);
         } else {
             self.asked.give_up(&Unavailable::NotLeading, &Unavailable::Unheard);
         }
-        // Each attempt leaves objects, and may read all of the journal.
+        // Back off, because each attempt leaves objects behind and may read the whole journal.
         let first_us =
             self.failed_us.filter(|(_, last_us)| now.mono_us < last_us + WELL_US).map_or(now.mono_us, |it| it.0);
         self.failed_us = Some((first_us, now.mono_us));
@@ -333,7 +337,7 @@ impl Owner {
 
     fn show(&mut self, now: Now, is_draining: bool) {
         let stats = match &self.state {
-            // Its timer rings each second, so they get no older than that.
+            // The shard's timer fires every second, which bounds the age of the statistics.
             State::Open(_) if !is_draining && now.mono_us < self.shown_us + SHOW_US => return,
             State::Open(life) => life.stats(),
             State::Closed { .. } | State::Opening(_) => {
@@ -346,23 +350,24 @@ impl Owner {
     }
 }
 
-/// Whether a class that has no journal cannot answer it.
+/// Returns whether `op` requires the class to have a journal.
 const fn needs_shard(op: &Op) -> bool {
     op.target().is_some() || matches!(op, Op::OfClass { ask: ClassAsk::Ticket, .. })
 }
 
-/// The shard that has group 0.
+/// The shard that holds the metadata group.
 const METADATA_SHARD: ShardId = ShardId(0);
-/// Of each lane in one burst.
+/// Maximum requests taken from each lane per burst.
 const BURST_REQUESTS_MAX: usize = 1024;
 const DROPS_MAX: usize = 1024;
-/// So long a request waits for the journal to be opened.
+/// Maximum time that a request waits for the journal to open, in microseconds.
 const WAIT_US: u64 = 10_000_000;
-/// Pause after a failure, the longer the longer that lasts. Meanwhile requests are refused at once.
+/// Bounds of the retry backoff, which grows with the duration of the outage. Requests are rejected immediately during
+/// the backoff.
 const RETRY_US_MIN: u64 = 1_000_000;
 const RETRY_US_MAX: u64 = 30_000_000;
-/// After so long without a failure the next one is a first.
+/// The backoff resets after this many microseconds without a failure.
 const WELL_US: u64 = 120_000_000;
-/// How often a failure is logged that lasts.
+/// Interval between log lines about a persistent failure, in microseconds.
 const TELL_US: u64 = 10_000_000;
 const SHOW_US: u64 = 50_000;

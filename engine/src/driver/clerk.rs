@@ -1,4 +1,4 @@
-//! A machine for tests of the drivers: it keeps every part of them busy, but knows no log format.
+//! A state machine for driver tests. It exercises every part of a driver without a log format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +15,13 @@ use crate::log::buffer::AlignedBuf;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::{CheckpointCopy, LogImage, Recovered, RecoveryError, ShardConfig, ShardStats, StepKind};
 
-/// Writes `limit` bytes for each [`Op::ListStreams`], as one extent per burst, and answers when they are durable; answers
-/// [`Op::CheckTail`] at once; reads what it wrote for [`Op::GetStreamConfig`]; tells all shards for [`Op::DeleteBasin`];
-/// makes a write that fails for [`Op::MeterStorage`].
+/// A test double for a shard, which gives some operations a new meaning:
+///
+/// - [`Op::ListStreams`] writes `limit` bytes, in one extent per burst, and replies when they are durable.
+/// - [`Op::CheckTail`] replies immediately.
+/// - [`Op::GetStreamConfig`] reads back written data.
+/// - [`Op::DeleteBasin`] sends a message to every data group.
+/// - [`Op::MeterStorage`] issues a write that fails.
 #[derive(Debug)]
 pub(super) struct Clerk {
     config: ShardConfig,
@@ -35,8 +39,8 @@ pub(super) struct Clerk {
 
 impl Clerk {
     pub(super) fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, Recovered), RecoveryError> {
-        if image.checkpoint(CheckpointCopy::First) == Some(b"damaged") {
-            let text = format!("shard {}: the checkpoint is damaged", config.shard.0);
+        if image.checkpoint(CheckpointCopy::First) == Some(b"corrupt") {
+            let text = format!("shard {}: the checkpoint is corrupt", config.shard.0);
             return Err(RecoveryError { text, is_passable: false, lacks_tier: false });
         }
         let clerk = Self {
@@ -91,7 +95,7 @@ impl Clerk {
             Op::CancelFollow(token) => self.follows.retain(|follow| follow.token != token),
             Op::EndSession(_) => {}
             Op::MeterStorage(_) => {
-                // Further than any file reaches.
+                // An offset beyond the maximum file size.
                 let (offset, bytes) = (1 << 62, Bytes::from_owner(AlignedBuf::zeroed(4096)));
                 effects.push(Effect::WriteExtent { lsn: Lsn(offset), segment: SegmentNo(1), offset, bytes });
             }
@@ -111,7 +115,7 @@ impl Clerk {
             | Op::AwaitApplied { .. }
             | Op::Lead(_)
             | Op::OfClass { .. }
-            | Op::Recall { .. } => panic!("not asked in these tests"),
+            | Op::Recall { .. } => panic!("the driver tests do not use this operation"),
         }
     }
 
@@ -157,20 +161,20 @@ impl Machine for Clerk {
             Event::Request(request) => self.request(now, request.reply_to, request.op, effects),
             Event::BurstEnd => self.write(effects),
             Event::ExtentDurable { lsn } => {
-                for to in self.in_flight.remove(&lsn).expect("it was written") {
+                for to in self.in_flight.remove(&lsn).expect("the extent is in flight") {
                     self.appends_total += 1;
                     effects.reply(to, Reply::Done);
                 }
             }
             Event::LogRead { id, result } => {
-                let (to, block) = self.reads.remove(&id).expect("it was asked for");
+                let (to, block) = self.reads.remove(&id).expect("the read was requested");
                 let block = u8::try_from(block).unwrap();
                 assert_eq!(result.unwrap(), vec![block; 4096]);
                 effects.reply(to, Reply::Done);
             }
             Event::SegmentReady { segment } => self.segment_ready = segment == SegmentNo(1),
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => {
-                unreachable!("it asks for no tables")
+                unreachable!("the test machine emits no table or tier jobs")
             }
             Event::CheckpointWritten => {
                 if let Some(part) = self.checkpoint_parts.pop() {
@@ -178,8 +182,8 @@ impl Machine for Clerk {
                 }
             }
             Event::Timer => {
-                let (to, at_us) = self.timer.take().expect("it was set");
-                assert!(now.mono_us >= at_us, "a timer is not early");
+                let (to, at_us) = self.timer.take().expect("the timer was set");
+                assert!(now.mono_us >= at_us, "the timer does not fire early");
                 effects.reply(to, Reply::Done);
             }
             Event::Group { to, message: GroupMessage::DropBasin(basin) } => {
@@ -187,7 +191,7 @@ impl Machine for Clerk {
                 effects.push(Effect::SendGroup { to: GroupId::METADATA, message });
             }
             Event::Group { message: GroupMessage::BasinDropped(basin, _), .. } => {
-                let drop = self.basin_drops.iter().position(|(to, _)| to.token == basin.0).expect("it was begun");
+                let drop = self.basin_drops.iter().position(|(to, _)| to.token == basin.0).expect("the deletion was started");
                 self.basin_drops[drop].1 -= 1;
                 if self.basin_drops[drop].1 == 0 {
                     effects.reply(self.basin_drops.remove(drop).0, Reply::Done);
@@ -198,7 +202,7 @@ impl Machine for Clerk {
                     effects.reply(to, Reply::Failed(Failure::from(Unavailable::Draining)));
                 }
             }
-            Event::Peer { .. } => unreachable!("it has no peers"),
+            Event::Peer { .. } => unreachable!("the test machine has no peers"),
             Event::SegmentFailed { reason, .. } | Event::CheckpointFailed { reason, .. } => panic!("{reason}"),
         }
     }

@@ -1,4 +1,4 @@
-//! The clock of a node: one origin for all its threads, so that a front's arrival time and a shard's deadline compare.
+//! The node's clock. All threads share one origin, so a worker's arrival times are comparable with a shard's deadlines.
 
 use std::time::{Duration, Instant};
 
@@ -8,54 +8,55 @@ use super::wall;
 use crate::event::Now;
 use crate::shard::StepKind;
 
-/// Reads the time. Copies of one clock agree.
+/// A source of time. All copies of a clock return the same values.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    /// A clock that begins now, at zero microseconds.
+    /// Returns a clock that starts now at zero microseconds.
     #[must_use]
     pub fn start() -> Self {
         Self { start: Instant::now() }
     }
 
-    /// Microseconds since the start.
+    /// Returns the microseconds since the clock started.
     #[must_use]
     pub fn mono_us(&self) -> u64 {
         micros(self.start.elapsed())
     }
 
-    /// Both times.
+    /// Returns the monotonic time and the wall-clock time.
     #[must_use]
     pub fn now(&self) -> Now {
         Now { mono_us: self.mono_us(), wall_ms: wall::now_ms() }
     }
 }
 
-/// Without the 128 bits of [`Duration::as_micros`], since every request reads some clocks.
+/// Converts to microseconds without the 128-bit arithmetic of [`Duration::as_micros`], because every request reads the
+/// clock several times.
 fn micros(time: Duration) -> u64 {
     time.as_secs() * 1_000_000 + u64::from(time.subsec_micros())
 }
 
-/// Measures steps in processor time of the thread that takes them: what others do on its core counts for nothing.
+/// Measures the thread CPU time of steps, which excludes other threads on the same core.
 ///
-/// To read that clock is a system call of some 250 ns. So it is read at most once for a burst of appends, before anything that
-/// may take long, and after what did take long by its count of work.
+/// Reading that clock is a system call of about 250 ns. It is therefore read at most once per burst of appends, before
+/// a step that may be long, and after a step that reported much work.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch {
-    /// When the step that may take long began.
+    /// Thread CPU time at the start of the potentially long step, in nanoseconds.
     began_ns: Option<u64>,
 }
 
 impl Stopwatch {
-    /// Nothing that was measured so far counts for what comes.
+    /// Discards the current measurement.
     pub(super) const fn reset(&mut self) {
         self.began_ns = None;
     }
 
-    /// A step of this kind is about to be taken.
+    /// Prepares to measure a step of this kind.
     pub(super) fn before(&mut self, kind: StepKind) {
         match kind {
             StepKind::Append | StepKind::Seal => {}
@@ -73,7 +74,8 @@ impl Stopwatch {
         }
     }
 
-    /// A step was taken: tells what it took if that is worth a look, with the short ones since the watch was looked at.
+    /// Returns the CPU time of the finished step if it did enough work to be measured. The time includes the short
+    /// steps since the last clock read.
     pub(super) fn after(&mut self, units: u64) -> Option<u64> {
         let began_ns = self.began_ns.filter(|_| units >= LOOK_UNITS)?;
         let now_ns = thread_cpu_ns();
@@ -87,7 +89,7 @@ fn thread_cpu_ns() -> u64 {
     u64::try_from(time.tv_sec * 1_000_000_000 + time.tv_nsec).unwrap_or(0)
 }
 
-/// Steps of less work take some ten microseconds.
+/// Minimum work units for a step to be measured. Smaller steps take about ten microseconds.
 const LOOK_UNITS: u64 = 128;
 
 #[cfg(test)]
@@ -103,15 +105,15 @@ mod tests {
     fn what_is_measured_is_the_work_of_this_thread_in_the_steps_that_may_be_long() {
         let mut watch = Stopwatch::default();
         watch.before(StepKind::Append);
-        assert_eq!(watch.after(LOOK_UNITS), None, "appends are not measured by themselves");
+        assert_eq!(watch.after(LOOK_UNITS), None, "appends are not measured individually");
         watch.before(StepKind::Checkpoint);
         std::thread::sleep(Duration::from_millis(20));
         work(2);
         assert_eq!(watch.after(LOOK_UNITS - 1), None);
-        let took_ns = watch.after(LOOK_UNITS).expect("much was done");
+        let took_ns = watch.after(LOOK_UNITS).expect("the step is large enough to be measured");
         assert!((2_000_000..15_000_000).contains(&took_ns), "{took_ns}");
         work(2);
         watch.before(StepKind::Timer);
-        assert!(watch.after(LOOK_UNITS).expect("much was done") < 2_000_000, "what came before is not its work");
+        assert!(watch.after(LOOK_UNITS).expect("the step is large enough to be measured") < 2_000_000, "earlier work is not attributed to this step");
     }
 }

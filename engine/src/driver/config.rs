@@ -1,4 +1,4 @@
-//! What a node is started with.
+//! The configuration of a node's storage engine.
 
 use std::path::PathBuf;
 
@@ -13,34 +13,35 @@ use super::tier::TierDesk;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{EXTENT_BYTES_MIN, FATES_BYTES, GROUPS_MAX, SEGMENT_BYTES_MIN, ShardConfig};
 
-/// Which driver to use.
+/// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Driver {
-    /// Inline: measured best on few cores (docs/adr/0002); the report says what the log writes with and why.
+    /// Use the inline driver, which measured best on few cores (ADR 0002). The startup report shows the I/O backend and
+    /// the reason for it.
     #[default]
     Auto,
-    /// Every shard on the thread of a front, with an io_uring for the log where that works.
+    /// Run each shard on a worker's thread, with io_uring for the log if it is available.
     Inline,
-    /// Glommio, or do not start.
+    /// Run each shard on its own glommio executor. Startup fails if glommio is unavailable.
     Glommio,
-    /// Threads.
+    /// Run each shard on its own thread with blocking I/O.
     Threads,
 }
 
-/// What every shard may use; see [`ShardConfig`] for the fields.
+/// Resource limits of each shard. See also [`ShardConfig`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardLimits {
-    /// Soft size of an extent.
+    /// Soft limit on the size of an extent, in bytes.
     pub extent_bytes_max: usize,
-    /// Extents on their way to the device.
+    /// Maximum number of extent writes in flight.
     pub in_flight_max: usize,
-    /// Waiting readers.
+    /// Maximum number of readers that wait for new records.
     pub readers_max: usize,
-    /// Basins of the node.
+    /// Maximum number of basins on the node.
     pub basins_max: usize,
-    /// Streams of the node: each shard may have its share.
+    /// Maximum number of streams on the node, divided equally among the shards.
     pub streams_max: usize,
-    /// Log between two checkpoints.
+    /// Bytes of log written between two checkpoints.
     pub checkpoint_log_bytes: u64,
 }
 
@@ -57,42 +58,45 @@ impl Default for ShardLimits {
     }
 }
 
-/// What a node is started with.
+/// The configuration with which a node starts.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// The data directory; made when it does not exist.
+    /// The data directory. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Which driver.
+    /// The driver that runs the shards.
     pub driver: Driver,
-    /// Shards of a new data directory; of an existing one it must be what is recorded there, or `None`.
+    /// Number of shards. For an existing data directory, this must be `None` or match the recorded number.
     pub shards: Option<u16>,
-    /// Shards of a new data directory if `shards` is `None`. It gets fewer if it has fewer groups.
+    /// Number of shards of a new data directory if `shards` is `None`. It is capped at the number of groups.
     pub shards_default: u16,
-    /// Pin each shard that has its own thread to one CPU, after the CPUs of the fronts.
+    /// Pin each shard that has its own thread to one CPU, after the CPUs of the workers.
     pub pin_threads: bool,
-    /// Fronts that will ask.
+    /// Number of workers that send requests to the shards.
     pub fronts: u16,
     /// Data groups per shard of a new data directory.
     pub groups_per_shard: u16,
-    /// All data groups of it instead, whatever its shards: they are the same on all nodes of a cluster.
+    /// Total number of data groups of a new data directory. Overrides `groups_per_shard`, because all nodes of a
+    /// cluster must have the same groups.
     pub groups_count: Option<u32>,
-    /// Segment size of a new data directory; a multiple of 4 KiB.
+    /// Segment size of a new data directory in bytes. Must be a multiple of 4 KiB.
     pub segment_bytes: u64,
-    /// What all logs together may take on the disk; `None` is half of what is free or already theirs at start.
+    /// Maximum disk space for all logs together, in bytes. `None` means half of the sum of the free space and the logs'
+    /// size at startup.
     pub log_bytes_max: Option<u64>,
-    /// Memory for recent extents, over all shards.
+    /// Memory for caching recent extents, in bytes, across all shards.
     pub cache_bytes_max: usize,
-    /// Memory for the index of the newest segments, and for blocks of tables, over all shards.
+    /// Memory for the index of the newest segments and for table blocks, in bytes, across all shards.
     pub index_bytes_max: usize,
-    /// What every shard may use.
+    /// Resource limits of each shard.
     pub limits: ShardLimits,
-    /// Requests that may be open at one shard, over all fronts; each front gets an equal part.
+    /// Maximum number of outstanding requests per shard, divided equally among the workers.
     pub outstanding_max: usize,
-    /// A lone extent of at most this size is written by the shard's own thread when nothing else is going on; 0 is never.
+    /// Maximum size in bytes of a lone extent that an otherwise idle shard writes synchronously on its own thread. 0
+    /// disables this.
     pub write_here_bytes_max: usize,
-    /// Who has the tier, if there is one.
+    /// Handle to the tier, if one is configured.
     pub tier: Option<TierDesk>,
-    /// Who has the journals of storage classes; there is a tier then.
+    /// Handle to the journals of the storage classes. Requires a tier.
     pub journals: Option<JournalDesk>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
@@ -100,14 +104,14 @@ pub struct NodeConfig {
     pub has_express: bool,
     /// See [`ShardConfig::default_class`].
     pub default_class: MeteredClass,
-    /// Cut a log before damage instead of refusing to start. Loses what was acknowledged.
+    /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
-    /// Who has replicas of the groups, and which of them this node is.
+    /// The members of the cluster and this node's role.
     pub voters: Voters,
 }
 
 impl NodeConfig {
-    /// The defaults.
+    /// Returns the default configuration for the data directory `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self {
@@ -136,34 +140,34 @@ impl NodeConfig {
         }
     }
 
-    /// Refuses settings that cannot work whatever is on the disk.
+    /// Rejects settings that are invalid regardless of the contents of the data directory.
     pub(super) fn check(&self) -> Result<(), StartError> {
         let refuse = |reason: &str| Err(StartError::Settings(reason.to_owned()));
         if self.fronts == 0 || self.fronts > FRONTS_MAX {
-            return refuse("a node has 1 to 256 fronts");
+            return refuse("--workers must be between 1 and 256");
         }
         if self.shards == Some(0) || self.groups_per_shard == 0 {
-            return refuse("a node needs at least one shard, and a shard at least one group");
+            return refuse("--shards and the number of groups per shard must be at least 1");
         }
         if self.groups_per_shard > GROUPS_MAX {
-            return refuse("a shard has at most 512 groups");
+            return refuse("the number of groups per shard must be at most 512");
         }
         if self.shards.is_some_and(|shards| shards > SHARDS_MAX) {
-            return refuse("a node has at most 256 shards");
+            return refuse("--shards must be at most 256");
         }
         if self.segment_bytes < SEGMENT_BYTES_MIN || !self.segment_bytes.is_multiple_of(4096) {
-            return refuse("the segment size must be a multiple of 4 KiB and at least 16 MiB");
+            return refuse("--segment-bytes must be a multiple of 4 KiB and at least 16 MiB");
         }
         if self.limits.extent_bytes_max < EXTENT_BYTES_MIN {
-            return refuse("an extent must hold at least 2.5 MiB, so that every batch fits");
+            return refuse("the extent size limit must be at least 2.5 MiB, so that the largest batch fits");
         }
         if self.limits.in_flight_max == 0 || self.limits.in_flight_max > IN_FLIGHT_MAX {
-            return refuse("there must be 1 to 32 extents in flight");
+            return refuse("the limit on in-flight extents must be between 1 and 32");
         }
         Ok(())
     }
 
-    /// Requests that one front may have open at one shard.
+    /// Returns the maximum number of outstanding requests from one worker to one shard.
     pub(super) fn lane_outstanding_max(&self) -> usize {
         (self.outstanding_max / usize::from(self.fronts)).max(LANE_OUTSTANDING_MIN)
     }
@@ -172,7 +176,7 @@ impl NodeConfig {
         (self.index_bytes_max / usize::from(shards_count)).max(SHARD_INDEX_BYTES_MIN)
     }
 
-    /// What a shard is made with.
+    /// Returns the configuration of one shard.
     pub(super) fn shard(&self, shard: ShardId, routes: Routes, recorded: &Recorded, segments_max: u64) -> ShardConfig {
         ShardConfig {
             shard,
@@ -184,7 +188,7 @@ impl NodeConfig {
             extent_bytes_max: self.limits.extent_bytes_max,
             in_flight_max: self.limits.in_flight_max,
             cache_bytes_max: self.cache_bytes_max / usize::from(recorded.placement.shards_count),
-            // Blocks of tables have a quarter as much beside the entries.
+            // Four fifths of the budget are for index entries, and one fifth for table blocks.
             index_bytes_max: self.shard_index_bytes_max(recorded.placement.shards_count) / 5 * 4,
             readers_max: self.limits.readers_max,
             basins_max: self.limits.basins_max,
@@ -198,12 +202,13 @@ impl NodeConfig {
         }
     }
 
-    /// The groups of the storage classes that have shards.
+    /// Returns the groups of the storage classes that have their own shards.
     pub(super) fn classes(&self) -> &[GroupId] {
         self.journals.as_ref().map_or(&[], JournalDesk::groups)
     }
 
-    /// What the shard of a storage class is made with. Of its log nothing depends on a node: any may have it next.
+    /// Returns the configuration of a storage-class shard. The log's layout must not depend on this node, because any
+    /// node may own the shard next.
     pub(super) fn class(&self, group: GroupId) -> ShardConfig {
         let placement = Placement { groups_count: 1, shards_count: 1 };
         let recorded = Recorded { directory_id: group.0.into(), placement, segment_bytes: SEGMENT_BYTES_MIN };
@@ -220,7 +225,7 @@ impl NodeConfig {
         }
     }
 
-    /// What all shards together may use.
+    /// Returns the memory budget of all shards together.
     pub(super) fn memory(&self, shards_count: u16) -> MemoryBudget {
         self.estimate_memory(shards_count, self.classes().len(), !self.voters.is_sole())
     }
@@ -237,7 +242,8 @@ impl NodeConfig {
         MemoryBudget {
             cache_bytes: self.cache_bytes_max as u64 + classes(CLASS_CACHE_BYTES),
             index_bytes: all(self.shard_index_bytes_max(shards_count)) + classes(CLASS_INDEX_BYTES),
-            // The open extent and those in flight; sealed ones move on into the cache. Those of a class are in an object as well.
+            // The open extent and the in-flight extents, which later move to the cache. A storage class also holds a
+            // copy of each in a journal object.
             pending_bytes: all(self.limits.extent_bytes_max * (self.limits.in_flight_max + 2))
                 + classes(EXTENT_BYTES_MIN * (2 * CLASS_IN_FLIGHT_MAX + 2)),
             queue_bytes: all(queues_bytes + fates_bytes) + classes(queues_bytes),
@@ -245,23 +251,24 @@ impl NodeConfig {
     }
 }
 
-/// What is fixed when a data directory is made.
+/// The parameters that are fixed when a data directory is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recorded {
-    /// Its identity.
+    /// The random ID of the directory.
     pub directory_id: u128,
-    /// How streams are spread.
+    /// The numbers of groups and shards, which determine where each stream is stored.
     pub placement: Placement,
-    /// Size of a segment file.
+    /// Size of a segment file in bytes.
     pub segment_bytes: u64,
 }
 
 impl Recorded {
-    /// What this directory's replicas of all groups are called.
+    /// Returns the replica ID that this directory uses in all groups.
     #[must_use]
     pub fn replica_id(&self) -> ReplicaId {
-        // Random, so that the half of it will do. 0 is nobody, and 1 is who is alone.
-        let half = u64::try_from(self.directory_id >> 64).expect("half of the bits");
+        // The directory ID is random, so half of it suffices. Setting the top bit avoids 0 (no replica) and 1 (a single
+        // node).
+        let half = u64::try_from(self.directory_id >> 64).expect("the upper half fits in 64 bits");
         ReplicaId(half | 1 << 63)
     }
 }
@@ -273,19 +280,20 @@ fn default_shards_count() -> u16 {
     u16::try_from(cores / 2).unwrap_or(SHARDS_MAX).clamp(1, SHARDS_MAX)
 }
 
-/// Two digits of the shard's directory name, in decimal, are only a custom; this bounds threads and descriptors.
+/// Bounds threads and file descriptors. The two decimal digits in shard directory names are only a minimum width.
 const SHARDS_MAX: u16 = 256;
-/// Every burst of a shard looks at each of them.
+/// Bounded because a shard polls every worker's lane in each burst.
 const FRONTS_MAX: u16 = 256;
-/// Below this a shard would index wide windows only, and reads would look at much that is not asked for.
+/// With less memory, each index entry would cover a wide window, and reads would scan many unrelated frames.
 const SHARD_INDEX_BYTES_MIN: usize = 8 << 20;
-/// Segments of a storage class. A new owner reads all of them before it serves.
+/// Maximum segments of a storage-class shard. A new owner reads all of them before it serves requests.
 const CLASS_SEGMENTS_MAX: u64 = 16;
-/// And it reads an object for each commit in them: so none is written for longer than this.
+/// Maximum time for which a storage class writes to one segment. A new owner reads one object for each commit in the
+/// segments.
 const CLASS_FLUSH_US_MAX: u64 = 10_000_000;
-/// Extents that share an object.
+/// Maximum extents that share one journal object.
 const CLASS_IN_FLIGHT_MAX: usize = 8;
 const CLASS_CACHE_BYTES: usize = 32 << 20;
 const CLASS_INDEX_BYTES: usize = 32 << 20;
-/// Below this a lane would refuse what a single busy connection asks.
+/// With a lower limit, a single busy connection could fill a lane.
 const LANE_OUTSTANDING_MIN: usize = 512;

@@ -1,4 +1,5 @@
-//! Asks the device how it wants to be written durably: what it says about its cache, and what a short probe measures.
+//! Device probe. Chooses the method of durable writes from the device's cache properties in sysfs and a short latency
+//! measurement.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -15,13 +16,13 @@ use super::files::{FILE_MODE, SUPERBLOCK, is_out_of_space};
 use crate::log::BLOCK_BYTES;
 use crate::log::buffer::AlignedBuf;
 
-/// How an extent becomes durable.
+/// The method by which an extent is made durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DurabilityOp {
-    /// The write, then `fdatasync`. Right for every device.
+    /// A write followed by `fdatasync`. This is suitable for every device.
     WriteThenSync,
-    /// One write with `RWF_DSYNC`. Only for a device without a volatile cache, or one that can write past it (FUA):
-    /// elsewhere the kernel flushes from a worker thread at low priority, which stalls for scheduler ticks.
+    /// A single write with `RWF_DSYNC`. Used only if the device has no volatile cache or supports force unit access
+    /// (FUA). On other devices the kernel flushes from a low-priority thread, which stalls for scheduler ticks.
     DsyncWrite,
 }
 
@@ -34,23 +35,24 @@ impl fmt::Display for DurabilityOp {
     }
 }
 
-/// What is known about the device below a directory.
+/// The properties of the device that holds a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceProbe {
-    /// It can write past its cache (`queue/fua`); `None` when there is no block device to ask.
+    /// True if the device supports force unit access (`queue/fua`). `None` if no block device was found.
     pub fua: Option<bool>,
-    /// It has no volatile cache (`queue/write_cache` is "write through").
+    /// True if the device has no volatile cache (`queue/write_cache` is "write through").
     pub write_through: Option<bool>,
-    /// The file system takes `O_DIRECT`.
+    /// True if the file system supports `O_DIRECT`.
     pub direct: bool,
-    /// Median of a 4 KiB write with `fdatasync`, in microseconds; 0 when there was no space to measure.
+    /// Median latency of a 4 KiB write with `fdatasync`, in microseconds. 0 if there was no free space for the
+    /// measurement.
     pub write_sync_p50_us: u64,
-    /// Median of a 4 KiB write with `RWF_DSYNC`.
+    /// Median latency of a 4 KiB write with `RWF_DSYNC`, in microseconds.
     pub dsync_p50_us: u64,
 }
 
 impl DeviceProbe {
-    /// The faster of the two, among those that are right for the device.
+    /// Returns the fastest method that is suitable for the device.
     #[must_use]
     pub const fn durability(&self) -> DurabilityOp {
         let dsync_is_one_command = matches!(self.fua, Some(true)) || matches!(self.write_through, Some(true));
@@ -71,25 +73,26 @@ impl fmt::Display for DeviceProbe {
         };
         write!(
             f,
-            "fua {}, write cache {}, {}; ",
+            "FUA: {}, write cache: {}, O_DIRECT: {},",
             said(self.fua, "yes", "no"),
             said(self.write_through, "write through", "write back"),
-            if self.direct { "O_DIRECT" } else { "no O_DIRECT" },
+            if self.direct { "yes" } else { "no" },
         )?;
         if self.write_sync_p50_us == 0 {
-            return f.write_str("not measured, for want of space");
+            return f.write_str("latency not measured because the file system is full");
         }
-        write!(f, "4 KiB p50 {} us with fdatasync, {} us with O_DSYNC", self.write_sync_p50_us, self.dsync_p50_us)
+        write!(f, "median 4 KiB write: {} us with fdatasync, {} us with O_DSYNC", self.write_sync_p50_us, self.dsync_p50_us)
     }
 }
 
-/// Writes to a scratch file in `dir` for at most [`PROBE_TIME_MAX`] and removes it.
+/// Probes the device by writing to a temporary file in `dir` for at most [`PROBE_TIME_MAX`].
 ///
-/// A file system without space is no reason not to start: then nothing is measured, and what is right for every device is
-/// done.
+/// A full file system must not prevent startup. In that case nothing is measured, and [`DurabilityOp::WriteThenSync`]
+/// is chosen.
 ///
 /// # Errors
-/// When the directory cannot be written.
+///
+/// If the directory is not writable.
 pub fn probe_device(dir: &Path) -> io::Result<DeviceProbe> {
     let path = dir.join(format!("probe.{}.tmp", std::process::id()));
     let measured = measure(&path);
@@ -113,11 +116,11 @@ pub fn probe_device(dir: &Path) -> io::Result<DeviceProbe> {
     })
 }
 
-/// Whether `O_DIRECT` works, and both medians.
+/// Returns whether `O_DIRECT` works, and the median latencies with `fdatasync` and `RWF_DSYNC`.
 fn measure(path: &Path) -> io::Result<(bool, u64, u64)> {
     let (file, direct) = open_scratch(path)?;
     let block = AlignedBuf::zeroed(BLOCK_BYTES * PROBE_BLOCKS_COUNT);
-    // Written all over first: what is measured shall be an overwrite, as in a log segment.
+    // Fill the file first, so that the measured writes are overwrites, as in a log segment.
     file.write_all_at(block.as_slice(), 0)?;
     file.sync_all()?;
     let block = &block.as_slice()[..BLOCK_BYTES];
@@ -125,7 +128,7 @@ fn measure(path: &Path) -> io::Result<(bool, u64, u64)> {
     let start = Instant::now();
     for round in 0..PROBE_ROUNDS_MAX {
         let offset = (round % PROBE_BLOCKS_COUNT * BLOCK_BYTES) as u64;
-        // In turns, so that a busy moment of the machine does not fall on one of them only.
+        // Alternate the methods, so that a load spike affects both.
         syncs_us.push(timed(|| {
             file.write_all_at(block, offset)?;
             file.sync_data()
@@ -152,26 +155,26 @@ fn open_scratch(path: &Path) -> io::Result<(File, bool)> {
     }
 }
 
-/// Whether the file system takes `O_DIRECT`, as seen by a file that is there.
+/// Returns whether the file system supports `O_DIRECT`, by opening an existing file.
 fn takes_direct(dir: &Path) -> bool {
     let direct = OFlags::DIRECT.bits().cast_signed();
     OpenOptions::new().read(true).custom_flags(direct).open(dir.join(SUPERBLOCK)).is_ok()
 }
 
-/// What to say of a file system that keeps its word about syncs only as long as something else does.
+/// Returns a warning if `dir` is on a file system on which a sync does not guarantee durability.
 pub(super) fn volatile_file_system(dir: &Path) -> Option<String> {
     let magic = rustix::fs::statfs(dir).ok()?.f_type;
     let (name, lost) = what_is_lost(u32::try_from(magic).ok()?)?;
-    Some(format!("{} is on {name}: {lost}", dir.display()))
+    Some(format!("data directory {} is on {name}: {lost}", dir.display()))
 }
 
-/// By the number of a file system (`linux/magic.h`).
+/// Returns the name and durability risk of a file system, given its magic number (`linux/magic.h`).
 const fn what_is_lost(magic: u32) -> Option<(&'static str, &'static str)> {
     const MEMORY: &str =
-        "all data is lost when it is unmounted or the machine stops. Use a local disk with ext4 or XFS";
-    const LAYER: &str = "all data is lost when the container is removed. Give the data directory a volume";
-    const REMOTE: &str = "what is acknowledged is as safe as the other side's word about syncs, and two machines may open it at \
-                          the same time. Use a local disk with ext4 or XFS";
+        "all data will be lost on unmount or reboot. Use a local disk with ext4 or XFS";
+    const LAYER: &str = "all data will be lost when the container is removed. Mount a volume at the data directory";
+    const REMOTE: &str = "acknowledged records are durable only if the file server honors fsync, and two machines may be able to \
+     open the directory at the same time. Use a local disk with ext4 or XFS";
     match magic {
         0x0102_1994 => Some(("tmpfs", MEMORY)),
         0x8584_58f6 => Some(("ramfs", MEMORY)),
@@ -195,7 +198,8 @@ fn median(mut values: Vec<u64>) -> u64 {
     values[values.len() / 2]
 }
 
-/// The `queue` directory in sysfs of the block device that holds `dir`; of the whole disk when that is a partition.
+/// Returns the sysfs `queue` directory of the block device that holds `dir`. For a partition, returns that of the whole
+/// disk.
 fn queue_of(dir: &Path) -> Option<PathBuf> {
     let device = fs::metadata(dir).ok()?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -203,11 +207,11 @@ fn queue_of(dir: &Path) -> Option<PathBuf> {
     [block.join("queue"), block.parent()?.join("queue")].into_iter().find(|queue| queue.is_dir())
 }
 
-/// Writes of each kind, at most.
+/// Maximum number of writes with each method.
 const PROBE_ROUNDS_MAX: usize = 24;
-/// Blocks of the scratch file.
+/// Size of the temporary file in blocks.
 const PROBE_BLOCKS_COUNT: usize = 16;
-/// When to stop early, on a slow device.
+/// Time after which the probe stops early on a slow device.
 const PROBE_TIME_MAX: Duration = Duration::from_millis(60);
 
 #[cfg(test)]

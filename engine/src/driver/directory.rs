@@ -1,13 +1,13 @@
-//! The data directory: who owns it, what is fixed in it, where things are.
+//! The data directory: its creation, validation, superblock and layout.
 //!
 //! ```text
-//! DIR/millrace.toml                    its format, and what is fixed; written whole or not at all
-//! DIR/millrace.lock                    locked by the process that uses DIR (and DIR itself); see `owner`
-//! DIR/log-<shard>.begun                empty; the shard's log had a segment once
-//! DIR/log/<shard>/<segment>.seg        a segment of a shard's log (two decimal digits; sixteen hexadecimal digits)
-//! DIR/log/<shard>/checkpoint           the checkpoint in force
-//! DIR/log/<shard>/checkpoint.2         another copy of it
-//! DIR/log/<shard>/*.tmp                unfinished; removed at start
+//! DIR/millrace.toml                    superblock: format version and fixed parameters; written atomically
+//! DIR/millrace.lock                    locked, like DIR itself, by the process that uses DIR
+//! DIR/log-<shard>.begun                empty marker: the shard's log has had at least one segment
+//! DIR/log/<shard>/<segment>.seg        a log segment (shard: two decimal digits; segment: sixteen hexadecimal digits)
+//! DIR/log/<shard>/checkpoint           the current checkpoint
+//! DIR/log/<shard>/checkpoint.2         its second copy
+//! DIR/log/<shard>/*.tmp                incomplete files; removed at startup
 //! ```
 
 use std::fmt::Write as _;
@@ -25,20 +25,19 @@ use super::owner::{LOCK, Ownership, wait_for_writers};
 use super::report::{StartError, count};
 use crate::format::FORMAT;
 
-/// An open data directory. While this lives, no other process opens it.
+/// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
     pub(super) dir: PathBuf,
     pub(super) recorded: Recorded,
-    /// What the settings asked for and did not get, and what may be lost here.
+    /// Warnings for the operator about ignored settings and durability risks.
     pub(super) notices: Vec<String>,
     owned: Ownership,
-    /// What this opening has made.
     made: Made,
     format: u32,
 }
 
-/// What an opening made, to be undone when the start is refused.
+/// Records which parts `open` created, so that they can be removed if startup fails.
 #[derive(Debug, Clone, Copy, Default)]
 struct Made {
     dir: bool,
@@ -46,11 +45,11 @@ struct Made {
 }
 
 impl DataDirectory {
-    /// Opens the directory of `config`, and makes it when it is not there.
+    /// Opens the data directory of `config`, and creates it if it does not exist.
     pub(super) fn open(config: &NodeConfig) -> Result<Self, StartError> {
         let dir = config.dir.clone();
         let mut made = Made { dir: !dir.exists(), superblock: false };
-        make_dir(&dir).map_err(StartError::io("create", &dir))?;
+        make_dir(&dir).map_err(StartError::io("create directory", &dir))?;
         let owned = Ownership::take(&dir)?;
         let file = dir.join(SUPERBLOCK);
         let mut notices: Vec<String> = volatile_file_system(&dir).into_iter().collect();
@@ -77,14 +76,14 @@ impl DataDirectory {
         for log in directory.log_dirs() {
             directory.prepare(&log)?;
         }
-        // A process that was killed while it made them may have left names that no disk has.
+        // A process that was killed while creating these directories may have left unsynced entries.
         for dir in [directory.dir.join("log"), directory.dir.clone()] {
             sync_dir(&dir).map_err(StartError::io("sync", &dir))?;
         }
         Ok(directory)
     }
 
-    /// Opens a directory as it is, to look into it.
+    /// Opens an existing data directory for inspection, without modifying it.
     pub(super) fn open_existing(dir: &Path) -> Result<Self, StartError> {
         let file = dir.join(SUPERBLOCK);
         let bytes = match fs::read(&file) {
@@ -104,27 +103,32 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Records that this program's format is written here from now on: before the first byte of it, so that no earlier program
-    /// takes it for damage; and after all logs were found whole, so that a start that is refused leaves the directory to them.
+    /// Upgrades the superblock to this version's format.
+    ///
+    /// Call this before writing any data in the new format, so that an older version does not mistake that data for
+    /// corruption. Call it only after all logs have recovered, so that an older version can still use the directory if
+    /// startup fails.
     pub(super) fn raise_format(&self) -> Result<(), StartError> {
         if self.format == FORMAT {
             return Ok(());
         }
         tracing::warn!(
-            "the data directory has format {} and gets format {FORMAT}: earlier versions refuse it from now on",
-            self.format
+            old_format = self.format,
+            new_format = FORMAT,
+            "upgrading the data directory format; older versions will no longer be able to open it"
         );
         write_superblock(&self.dir, &self.recorded)
     }
 
-    /// Says that its process has left nothing undone.
+    /// Records a clean shutdown.
     pub(super) fn leave(&self) -> io::Result<()> {
         self.owned.leave()
     }
 
-    /// Removes what was made when this was opened: a start that is refused fixes nothing. Nothing runs yet.
+    /// Removes the files that `open` created, so that a failed first start does not fix any parameters. No shard may be
+    /// running.
     pub(super) fn undo(self) {
-        // Whatever is not as it was made stays: only empty directories go, and what cannot go is no harm.
+        // Only empty directories are removed. Anything that remains is harmless.
         if self.made.superblock {
             let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
             let _ = fs::remove_file(self.dir.join(SUPERBLOCK_TMP));
@@ -147,14 +151,14 @@ impl DataDirectory {
         LogDir::new(&self.dir, shard)
     }
 
-    /// How many segments each shard may have, within `log_bytes_max` for all.
+    /// Returns the maximum number of segments per shard, given the limit `log_bytes_max` for all shards.
     pub(super) fn segments_max(&self, log_bytes_max: Option<u64>) -> Result<u64, StartError> {
         let shards_count = u64::from(self.recorded.placement.shards_count);
         let log_bytes_max = match log_bytes_max {
             Some(bytes) => bytes,
             None => {
-                let (free, taken) = self.room().map_err(StartError::io("look for space in", &self.dir))?;
-                // What is taken stays, however little is left beside it.
+                let (free, taken) = self.room().map_err(StartError::io("check free space in", &self.dir))?;
+                // Never set the limit below the space that the logs already use.
                 ((free + taken) / 2).max(taken)
             }
         };
@@ -162,8 +166,9 @@ impl DataDirectory {
         if segments_max < SEGMENTS_MIN {
             let needed_mib = (SEGMENTS_MIN * shards_count * self.recorded.segment_bytes) >> 20;
             return Err(StartError::Settings(format!(
-                "the logs may take {} MiB, and with {} they need at least {needed_mib} MiB: \
-                 give them more, or make a data directory with fewer shards or smaller segments",
+                "the log size limit of {} MiB is too small for {}: at least {needed_mib} MiB are required. Free \
+                 disk space or raise --log-bytes-max, or create a new data directory with lower --shards or \
+                 --segment-bytes",
                 log_bytes_max >> 20,
                 count(shards_count, "shard"),
             )));
@@ -171,20 +176,21 @@ impl DataDirectory {
         Ok(segments_max)
     }
 
-    /// What to say when the file system has no room for another segment of a log that is there.
+    /// Returns a warning if a log exists and the file system has no space for another segment.
     pub(super) fn shortage(&self) -> Option<String> {
         let (free, taken) = self.room().ok()?;
         (taken > 0 && free < self.recorded.segment_bytes).then(|| {
             format!(
-                "only {} MiB are free on the file system of {}, less than a segment takes: appends are refused once the \
-                 segments that are there are used; reads, trims and deletions go on",
+                "only {} MiB are free on the file system of {}, which is less than one segment. Appends will be \
+                 rejected once the existing segments are full; reads, trims and deletions will still work. Free \
+                 disk space or enlarge the volume",
                 free >> 20,
                 self.dir.display()
             )
         })
     }
 
-    /// Bytes that are free on the file system, and bytes that the logs have taken.
+    /// Returns the free bytes on the file system and the bytes used by the logs.
     fn room(&self) -> io::Result<(u64, u64)> {
         let space = rustix::fs::statvfs(&self.dir)?;
         let mut taken = 0;
@@ -196,7 +202,7 @@ impl DataDirectory {
         Ok((space.f_bavail * space.f_frsize, taken))
     }
 
-    /// Clears a shard's directory of what a crash left unfinished.
+    /// Validates a shard's directory, and removes the temporary files left by a crash.
     fn prepare(&self, log: &LogDir) -> Result<(), StartError> {
         self.check_presence(log)?;
         wait_for_writers(&self.dir, log)?;
@@ -210,39 +216,43 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Absence is not emptiness: directories of logs are there since before [`SUPERBLOCK`], and a log that was begun has a
-    /// segment at any time.
+    /// Checks that a log is present, because a missing log must not be treated as an empty one. Log directories are
+    /// created before the superblock, and a log that has had a segment always has at least one.
     fn check_presence(&self, log: &LogDir) -> Result<(), StartError> {
         let name = log.path().strip_prefix(&self.dir).unwrap_or(log.path()).display().to_string();
         let refuse = |what: String| Err(StartError::Damaged { dir: self.dir.clone(), reason: what });
         if !self.dir.join("log").is_dir() {
-            return refuse(format!("the directory log is missing. {MISSING}"));
+            return refuse(format!("the log directory is missing. {MISSING}"));
         }
         if !log.path().is_dir() {
-            return refuse(format!("the directory {name} is missing. {MISSING}"));
+            return refuse(format!("directory {name} is missing. {MISSING}"));
         }
         if log.has_begun() && !log.has_segments().map_err(StartError::io("list", log.path()))? {
-            return refuse(format!("{name} has no segment, and the log in it was begun. {MISSING}"));
+            return refuse(format!("directory {name} has no segment files, although this log was in use. {MISSING}"));
         }
         Ok(())
     }
 }
 
-/// Makes the data directory of `config` when it is not there. Says what is fixed in it, and whether nothing was ever written to its log.
+/// Creates the data directory of `config` if necessary. Returns its superblock, and whether its log has never been
+/// written.
 ///
 /// # Errors
+///
 /// See [`StartError`].
 pub fn record_directory(config: &NodeConfig) -> Result<(Recorded, bool), StartError> {
     let directory = DataDirectory::open(config)?;
     let is_unused = !has_log(&directory.dir).map_err(StartError::io("list", &directory.dir))?;
-    directory.leave().map_err(StartError::io("use", &directory.dir))?;
+    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok((directory.recorded, is_unused))
 }
 
-/// Gives a data directory another number of groups, as others of its cluster have them. Nothing was ever written to its log
-/// ([`record_directory`]). Unless `config` sets the number of shards, that is reduced to the number of groups.
+/// Changes the number of groups of a data directory to match the cluster that it joins. Its log must never have been
+/// written (see [`init_directory`]). Unless `config` sets the number of shards, that number is capped at the number of
+/// groups.
 ///
 /// # Errors
+///
 /// See [`StartError`].
 pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Recorded, StartError> {
     let directory = DataDirectory::open(config)?;
@@ -256,7 +266,7 @@ pub fn regroup_directory(config: &NodeConfig, groups_count: u32) -> Result<Recor
         // This removes only empty directories, and one that stays does no harm.
         let _ = fs::remove_dir(log.path());
     }
-    directory.leave().map_err(StartError::io("use", &directory.dir))?;
+    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok(recorded)
 }
 
@@ -265,19 +275,19 @@ fn check_placement(Placement { groups_count, shards_count }: Placement) -> Resul
         return Ok(());
     }
     let groups = count(groups_count.into(), "group");
-    Err(StartError::Settings(format!("a cluster has {groups}: no node can have more shards")))
+    Err(StartError::Settings(format!("--shards must not exceed the number of groups, and the cluster has {groups}")))
 }
 
-/// Refuses a directory without [`SUPERBLOCK`] in which there is a log, or was one.
+/// Rejects a directory that has no superblock but contains a log or a marker of one.
 fn check_is_new(dir: &Path) -> Result<(), StartError> {
     if has_log(dir).map_err(StartError::io("list", dir))? {
-        let reason = format!("{SUPERBLOCK} is missing, and a log was begun here. {MISSING}");
+        let reason = format!("{SUPERBLOCK} is missing, although the directory has held a log. {MISSING}");
         return Err(StartError::Damaged { dir: dir.to_owned(), reason });
     }
     Ok(())
 }
 
-/// What `config` asks for, for a directory that has nothing yet.
+/// Returns the superblock of a new data directory.
 fn new_record(config: &NodeConfig) -> Result<Recorded, StartError> {
     let shards_count = config.shards.unwrap_or_else(|| {
         config.groups_count.map_or(config.shards_default, |groups| fit_shards(config.shards_default, groups))
@@ -291,7 +301,7 @@ fn new_record(config: &NodeConfig) -> Result<Recorded, StartError> {
     })
 }
 
-/// Every shard needs at least one group.
+/// Caps the number of shards, because every shard needs at least one group.
 fn fit_shards(shards_count: u16, groups_count: u32) -> u16 {
     shards_count.min(u16::try_from(groups_count).unwrap_or(u16::MAX)).max(1)
 }
@@ -300,18 +310,18 @@ fn groups_count(config: &NodeConfig, shards_count: u16) -> u32 {
     config.groups_count.unwrap_or_else(|| u32::from(shards_count) * u32::from(config.groups_per_shard))
 }
 
-/// Makes a new data directory's logs, and records what is fixed in it.
+/// Creates the log directories and the superblock of a new data directory.
 fn create(recorded: &Recorded, dir: &Path) -> Result<(), StartError> {
-    // The logs' directories come first: where that file is, they have been.
+    // Create the log directories first, so that an existing superblock implies that they existed.
     for shard in 0..recorded.placement.shards_count {
         let log = LogDir::new(dir, ShardId(shard));
-        make_dir(log.path()).and_then(|()| log.sync()).map_err(StartError::io("create", log.path()))?;
+        make_dir(log.path()).and_then(|()| log.sync()).map_err(StartError::io("create directory", log.path()))?;
     }
     sync_dir(&dir.join("log")).map_err(StartError::io("sync", &dir.join("log")))?;
     write_superblock(dir, recorded)
 }
 
-/// Puts [`SUPERBLOCK`] there, whole, in place of one that may be there.
+/// Atomically creates or replaces the superblock file.
 fn write_superblock(dir: &Path, recorded: &Recorded) -> Result<(), StartError> {
     let (file, tmp) = (dir.join(SUPERBLOCK), dir.join(SUPERBLOCK_TMP));
     let written = make_file(&tmp).and_then(|mut new| {
@@ -325,14 +335,15 @@ fn write_superblock(dir: &Path, recorded: &Recorded) -> Result<(), StartError> {
     written.map_err(StartError::io("write", &file))
 }
 
-/// Refuses a directory for a new log where there is one.
+/// Checks that `dir` does not already contain a log.
 ///
 /// # Errors
-/// When there is one, or the directory cannot be listed.
+///
+/// If it contains a log or cannot be listed.
 pub fn check_has_no_log(dir: &Path) -> Result<(), StartError> {
     match has_log(dir) {
         Ok(true) => {
-            let reason = "has a log already: name a directory that is not there yet".to_owned();
+            let reason = "it already contains a log. Choose a path that does not exist yet".to_owned();
             Err(StartError::Directory { dir: dir.to_owned(), reason })
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(StartError::io("list", dir)(error)),
@@ -340,7 +351,8 @@ pub fn check_has_no_log(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Whether there is anything of a log, or a sign that there was. Directories alone may be what a start left that was killed.
+/// Returns whether `dir` contains log files or a marker of them. Empty directories do not count, because an interrupted
+/// first start can leave them.
 fn has_log(dir: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         if entry?.path().extension().is_some_and(|extension| extension == BEGUN) {
@@ -360,27 +372,29 @@ fn has_log(dir: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Refuses what would send streams to the wrong shard, notes what is only overruled.
+/// Compares the settings with the superblock. Rejects a different number of shards, which would route streams to the
+/// wrong shard, and adds a warning for each ignored setting.
 fn compare(config: &NodeConfig, recorded: &Recorded, notices: &mut Vec<String>) -> Result<(), String> {
     let Placement { groups_count, shards_count } = recorded.placement;
     if let Some(asked) = config.shards.filter(|asked| *asked != shards_count) {
         return Err(format!(
-            "it was made with {} and cannot be used with {asked}: ask for {shards_count}, or do not ask",
+            "it was created with {}, but --shards is {asked}. The number of shards cannot be changed: set \
+             --shards to {shards_count} or omit it",
             count(shards_count.into(), "shard")
         ));
     }
     if self::groups_count(config, shards_count) != groups_count {
         let groups = count(groups_count.into(), "group");
-        notices.push(format!("the data directory has {groups}; that does not change"));
+        notices.push(format!("the data directory was created with {groups}; the configured number of groups is ignored"));
     }
     if config.segment_bytes != recorded.segment_bytes {
         notices
-            .push(format!("the data directory has segments of {} bytes; that does not change", recorded.segment_bytes));
+            .push(format!("the data directory was created with segments of {} bytes; --segment-bytes is ignored", recorded.segment_bytes));
     }
     Ok(())
 }
 
-/// The file as `version` writes it; `None` is how format 1 was written, which did not say.
+/// Renders the superblock file as `version` writes it. `None` renders format 1, which recorded no version.
 fn render(recorded: &Recorded, version: Option<&str>) -> String {
     let Placement { groups_count, shards_count } = recorded.placement;
     let format = version.map_or_else(|| "1".to_owned(), |version| format!("{FORMAT}\nversion = \"{version}\""));
@@ -394,16 +408,16 @@ fn render(recorded: &Recorded, version: Option<&str>) -> String {
         recorded.directory_id, recorded.segment_bytes,
     );
     let checksum = crc32c::crc32c(text.as_bytes());
-    writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("a String takes all");
+    writeln!(text, "{CHECKSUM}\"{checksum:08x}\"").expect("writing to a String cannot fail");
     text
 }
 
-/// Why [`SUPERBLOCK`] cannot be used.
+/// The reason why the superblock file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 enum Unfit {
-    /// It is not as it was written.
+    /// The file is corrupt.
     Damaged,
-    /// It is whole, and of a later format. The version that wrote it, where it says so.
+    /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
     Format(u64, Option<String>),
 }
 
@@ -412,15 +426,15 @@ impl Unfit {
         let dir = dir.to_owned();
         match self {
             Self::Damaged => {
-                let reason = format!("{SUPERBLOCK} is not as it was written. {MISSING}");
+                let reason = format!("{SUPERBLOCK} is corrupt. {MISSING}");
                 StartError::Damaged { dir, reason }
             }
             Self::Format(format, version) => {
                 let version =
                     version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
                 let reason = format!(
-                    "it has format {format}, and this version reads formats up to {FORMAT}: use {version}, or a later one. \
-                     Nothing was changed"
+                    "it uses format {format}, but this version of Millrace supports only formats up to \
+                     {FORMAT}. Nothing was modified. Run {version} or a newer one"
                 );
                 StartError::Later { dir, reason }
             }
@@ -428,7 +442,7 @@ impl Unfit {
     }
 }
 
-/// What is recorded, and the directory's format.
+/// Parses the superblock file, and returns its parameters and format version.
 fn parse(bytes: &[u8]) -> Result<(Recorded, u32), Unfit> {
     let text = std::str::from_utf8(bytes).map_err(|_| Unfit::Damaged)?;
     let value = |key: &str| {
@@ -452,7 +466,8 @@ fn parse(bytes: &[u8]) -> Result<(Recorded, u32), Unfit> {
     if render(&recorded, version) == text { Ok((recorded, format)) } else { Err(Unfit::Damaged) }
 }
 
-/// Whether the last line is the checksum of those before it. One that another version has no line for counts as right.
+/// Returns whether the last line is the checksum of the preceding lines. A file without a checksum line passes, because
+/// another version may not write one.
 fn has_its_checksum(text: &str) -> bool {
     let Some(at) = text.rfind(CHECKSUM) else { return true };
     let (covered, line) = text.split_at(at);
@@ -469,15 +484,16 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Said where something is missing.
-const MISSING: &str = "Records that were acknowledged may be in it. Nothing was changed. Mount the file system that it is on, or \
-                       restore this data directory from a copy; one that was never used may be removed";
-/// [`SUPERBLOCK`] while it is written.
+/// The advice appended to errors about missing or corrupt files.
+const MISSING: &str = "Acknowledged records may be affected, so nothing was modified. Check that all volumes of the data directory \
+ are mounted, or restore it from a backup (see docs/guides/restore.md). If the directory never held data, you \
+ can remove it";
+/// Name of the superblock file while it is being written.
 const SUPERBLOCK_TMP: &str = "millrace.toml.tmp";
-/// What the last line of [`SUPERBLOCK`] begins with.
+/// Prefix of the last line of the superblock file.
 const CHECKSUM: &str = "crc32c = ";
 const RANDOM: &str = "/dev/urandom";
-/// One being written, one being made ready, one being read, one to spare.
+/// Minimum segments per shard: one being written, one being prepared, one being read and one spare.
 const SEGMENTS_MIN: u64 = 4;
 
 #[cfg(test)]
@@ -543,7 +559,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDirectory::open(&config(dir.path())).unwrap());
         let refusal = DataDirectory::open(&NodeConfig { shards: Some(3), ..config(dir.path()) }).unwrap_err();
-        assert!(refusal.to_string().contains("made with 2 shards"), "{refusal}");
+        assert!(refusal.to_string().contains("created with 2 shards"), "{refusal}");
         let other = NodeConfig { segment_bytes: 16 << 20, groups_per_shard: 1, ..config(dir.path()) };
         assert_eq!(DataDirectory::open(&other).unwrap().notices.len(), 2);
     }
@@ -570,7 +586,7 @@ mod tests {
         }
     }
 
-    /// The file as a later version may write it.
+    /// Returns the file as a newer version might write it.
     fn later(text: &str) -> String {
         let later = text.replace("format = 1", "format = 3").replace("format = 2", "format = 3");
         let covered = &later[..later.rfind(CHECKSUM).unwrap()];
@@ -584,7 +600,7 @@ mod tests {
         fs::write(dir.path().join("data").join(SUPERBLOCK), later(&render(&recorded, Some("7.1.0")))).unwrap();
         let refusal = DataDirectory::open(&config(dir.path())).unwrap_err();
         assert!(matches!(refusal, StartError::Later { .. }), "{refusal}");
-        assert!(refusal.to_string().contains("use version 7.1.0"), "{refusal}");
+        assert!(refusal.to_string().contains("Run version 7.1.0"), "{refusal}");
     }
 
     #[test]
@@ -613,7 +629,7 @@ mod tests {
             DataDirectory::open_existing(&dir.path().join("data")).unwrap_err(),
         ] {
             assert!(matches!(refusal, StartError::Damaged { .. }), "{refusal}");
-            assert!(refusal.to_string().contains("millrace.toml is not as it was written"), "{refusal}");
+            assert!(refusal.to_string().contains("millrace.toml is corrupt"), "{refusal}");
         }
     }
 
@@ -665,9 +681,9 @@ mod tests {
             refused
         };
         let all = refusal(&|dir| fs::remove_dir_all(dir.join("log")).unwrap());
-        assert!(all.contains("the directory log is missing"), "{all}");
+        assert!(all.contains("the log directory is missing"), "{all}");
         let one = refusal(&|dir| fs::remove_dir_all(dir.join("log/00")).unwrap());
-        assert!(one.contains("the directory log/00 is missing"), "{one}");
+        assert!(one.contains("directory log/00 is missing"), "{one}");
         let segments = refusal(&|dir| fs::remove_file(dir.join("log/01/0000000000000001.seg")).unwrap());
         assert!(segments.contains("log/01 has no segment"), "{segments}");
     }
@@ -683,7 +699,7 @@ mod tests {
         assert!(dir.path().join("data/mine").exists() && !dir.path().join("data/log").exists());
         drop(DataDirectory::open(&config(dir.path())).unwrap());
         DataDirectory::open(&config(dir.path())).unwrap().undo();
-        assert!(dir.path().join("data").join(SUPERBLOCK).exists(), "it was there before");
+        assert!(dir.path().join("data").join(SUPERBLOCK).exists(), "an existing superblock is kept");
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Wakes a thread that sleeps on an eventfd, or a task of it, and costs a busy one nothing.
+//! Wakeup of a sleeping thread (through an eventfd) or task. Ringing the doorbell of a busy thread needs no system
+//! call.
 //!
-//! Promise: no wake is lost. The sleeper announces itself and then looks at its queues once more; the one that wakes it
-//! fills the queue and then looks for the announcement. Between a store and a load of each side stands a full fence, so
-//! at least one of the two sees the other (Dekker).
+//! Guarantee: no wakeup is lost. The consumer sets the sleeping flag and then checks its queues again. The producer
+//! fills a queue and then checks the flag. Each side has a full fence between its store and its load, so at least one
+//! sees the other's store, as in Dekker's algorithm.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -13,13 +14,12 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
 use smallvec::SmallVec;
 
-/// The eventfd of one thread and whether that thread is about to sleep on it.
+/// A thread's eventfd, and a flag that is set while the thread sleeps or is about to.
 #[derive(Debug)]
 pub(super) struct Doorbell {
     fd: OwnedFd,
     sleeping: AtomicBool,
-    /// Whom to wake instead of signalling the eventfd: a task of an async runtime, for whose own thread that is no system
-    /// call.
+    /// The async task to wake instead of signalling the eventfd. Waking it from its own thread needs no system call.
     task: Mutex<Option<Waker>>,
 }
 
@@ -29,7 +29,7 @@ impl Doorbell {
         Ok(Self { fd, sleeping: AtomicBool::new(false), task: Mutex::new(None) })
     }
 
-    /// Called after something was put into a queue of the sleeper. A system call only when it sleeps.
+    /// Wakes the consumer if it is sleeping. Call this after pushing to one of its queues.
     pub(super) fn ring(&self) {
         fence(Ordering::SeqCst);
         if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel) {
@@ -40,7 +40,7 @@ impl Doorbell {
         }
     }
 
-    /// Says which task sleeps, from the next [`Doorbell::announce_sleep`] on.
+    /// Registers the task to wake, starting with the next [`Doorbell::announce_sleep`].
     pub(super) fn sleeper(&self, task: &Waker) {
         match &mut *self.task.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(known) => known.clone_from(task),
@@ -48,37 +48,39 @@ impl Doorbell {
         }
     }
 
-    /// Makes the eventfd readable, sleeping or not.
+    /// Makes the eventfd readable, whether or not the consumer is sleeping.
     fn signal(&self) {
         match rustix::io::write(&self.fd, &1u64.to_ne_bytes()) {
-            // EAGAIN: the counter is at its end, so it is readable already.
+            // EAGAIN means that the counter is saturated, so the eventfd is already readable.
             Ok(_) | Err(Errno::AGAIN) => {}
-            Err(errno) => panic!("an eventfd of ours cannot be written: {errno}"),
+            Err(errno) => panic!("cannot write to the doorbell eventfd: {errno}"),
         }
     }
 
-    /// Announces sleep. The caller looks at all its queues after this and calls [`Doorbell::awake`] if one has something.
+    /// Sets the sleeping flag. The caller must then check all of its queues, and call [`Doorbell::cancel_sleep`] if any
+    /// is not empty.
     pub(super) fn announce_sleep(&self) {
         self.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Takes the announcement back.
+    /// Clears the sleeping flag.
     pub(super) fn awake(&self) {
         self.sleeping.store(false, Ordering::Relaxed);
     }
 
-    /// Makes the eventfd unreadable again. The caller looks at its queues after this.
+    /// Resets the eventfd. The caller must check its queues afterwards.
     pub(super) fn clear(&self) {
         let mut count = [0u8; 8];
         match rustix::io::read(&self.fd, &mut count) {
             Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
-            Err(errno) => panic!("an eventfd of ours cannot be read: {errno}"),
+            Err(errno) => panic!("cannot read from the doorbell eventfd: {errno}"),
         }
     }
 }
 
-/// Blocks until one of these is rung, or for so long; not at all if something has come before they knew of it.
+/// Blocks until a doorbell rings or the timeout elapses. Returns immediately if `has_input` reports input that arrived
+/// before sleep was announced.
 pub(super) fn sleep_on(bells: &[&Doorbell], for_us: Option<u64>, has_news: impl FnOnce() -> bool) {
     bells.iter().for_each(|bell| bell.announce_sleep());
     if !has_news() {
@@ -87,7 +89,7 @@ pub(super) fn sleep_on(bells: &[&Doorbell], for_us: Option<u64>, has_news: impl 
     bells.iter().for_each(|bell| bell.awake());
 }
 
-/// Blocks until one of these is readable, or for so long. Sleep was announced at all of them.
+/// Blocks until a doorbell is readable or the timeout elapses. Sleep must have been announced on all of them.
 pub(super) fn wait_for(bells: &[&Doorbell], for_us: Option<u64>) {
     let whole = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let timeout = for_us.map(|us| Timespec { tv_sec: whole(us / 1_000_000), tv_nsec: whole(us % 1_000_000 * 1000) });
@@ -95,7 +97,7 @@ pub(super) fn wait_for(bells: &[&Doorbell], for_us: Option<u64>) {
     match poll(&mut fds, timeout.as_ref()) {
         Ok(0) | Err(Errno::INTR) => {}
         Ok(_) => bells.iter().for_each(|bell| bell.clear()),
-        Err(errno) => panic!("an eventfd of ours cannot be polled: {errno}"),
+        Err(errno) => panic!("cannot poll the doorbell eventfd: {errno}"),
     }
 }
 

@@ -1,30 +1,31 @@
-//! Faults of the device on demand, for tests of the whole process. Only in builds with the feature `faults`, which no
-//! default build has.
+//! Fault injection for whole-process tests. Compiled only with the `faults` feature, which no default build enables.
 //!
 //! ```text
-//! plan    rule,rule,…              the environment variable MILLRACE_FAULTS of such a server
+//! plan    rule,rule,…              the value of the environment variable MILLRACE_FAULTS
 //! rule    POINT:KIND[:WHEN]…
-//! POINT   write sync read          of an extent, behind it, and of the log for readers
-//!         image                    reading the log at start
-//!         resync                   syncing what was read at start
-//!         open create              opening a segment for readers, opening or making one to be written
-//!         prepare                  making a segment
-//!         checkpoint rename        writing a piece of a checkpoint, and putting the whole in force
-//!         peers                    the links to other nodes, both ways
-//!         clock                    the machine's wall clock
+//! POINT   write sync read          writing an extent, syncing it, and reading the log for a client
+//!         image                    reading the log during recovery
+//!         resync                   syncing the replayed segments after recovery
+//!         open create              opening a segment for reading; opening or creating one for writing
+//!         prepare                  preparing a segment
+//!         table                    creating an index table
+//!         checkpoint rename        writing part of a checkpoint; renaming a finished file into place
+//!         peers                    peer connections, in both directions
+//!         clock                    the system wall clock
 //! KIND    eio enospc emfile enfile enomem
-//!         short                    the operation is carried out, and said to have failed or moved half of its bytes
-//!         slow=MS                  its end is heard so many milliseconds later
-//!         cut                      of `peers`: nothing comes through, and nobody is told
-//!         ahead=SECONDS            of `clock`
-//! WHEN    at=N                     only the N-th operation at this point (counted over all shards, from 1)
-//!         after=N                  all behind the N-th
-//!         p=PERCENT seed=N         by chance; the same seed hits the same operations
-//!         while=FILE               as long as that file exists
+//!                                  the operation is performed, but reports this error
+//!         short                    the operation is performed, but reports only half of its bytes
+//!         slow=MS                  the completion is delayed by MS milliseconds
+//!         cut                      for `peers`: all traffic is silently dropped
+//!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
+//! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
+//!         after=N                  every operation after the N-th
+//!         p=PERCENT seed=N         at random; the same seed selects the same operations
+//!         while=FILE               while FILE exists
 //! ```
 //!
-//! A blocking operation that is slow sleeps. On the ring the completion is held back instead, so that the shard goes on
-//! as it does beside a slow device.
+//! A slow blocking operation sleeps. With io_uring the completion is delayed instead, so that the shard keeps running
+//! as it would with a slow device.
 
 use std::io;
 use std::path::PathBuf;
@@ -38,7 +39,7 @@ use io_uring::cqueue::Entry;
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 
-/// Where an operation of the device is made.
+/// A point at which faults can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Point {
     Write,
@@ -61,7 +62,7 @@ enum Kind {
     Fail(Errno),
     Short,
     Cut,
-    /// Later by so much: the end of an operation, or the time that a clock says.
+    /// Delays the completion of an operation, or advances the clock, by this duration.
     Slow(Duration),
 }
 
@@ -70,52 +71,53 @@ struct Rule {
     text: String,
     point: Point,
     kind: Kind,
-    /// The first and the last operation that it hits, counted from 1.
+    /// Number of the first affected operation, counted from 1. `last` is the last one.
     first: u64,
     last: u64,
     percent: u64,
     seed: u64,
     while_exists: Option<PathBuf>,
-    /// Operations seen so far.
+    /// Number of operations seen so far.
     seen: AtomicU64,
-    /// Operations hit so far.
+    /// Number of faults injected so far.
     hit: AtomicU64,
 }
 
 static PLAN: OnceLock<Vec<Rule>> = OnceLock::new();
 
-/// Puts a plan in force, once and before the node starts.
+/// Activates a fault plan. Call this once, before the node starts.
 ///
 /// # Errors
-/// When it is not written as the top of this file says.
+///
+/// If the plan does not follow the grammar in the module documentation, or a plan is already active.
 pub fn install(plan: &str) -> Result<(), String> {
     let rules: Vec<Rule> = plan.split(',').filter(|rule| !rule.is_empty()).map(parse).collect::<Result<_, _>>()?;
-    PLAN.set(rules).map_err(|_| "a plan of faults is in force already".to_owned())
+    PLAN.set(rules).map_err(|_| "a fault plan is already installed".to_owned())
 }
 
-/// What is heard of an operation that ended with `result`, after its delay.
+/// Sleeps for any injected delay, and then returns `result` with any injected failure applied.
 pub(super) fn blocking(point: Point, result: io::Result<usize>) -> io::Result<usize> {
     thread::sleep(delay(point));
     ended(point, result)
 }
 
-/// Whether nothing comes through between this node and others.
+/// Returns whether this node is partitioned from its peers.
 #[must_use]
 pub fn is_cut() -> bool {
     rules(Point::Peers).any(|rule| rule.kind == Kind::Cut && rule.hits())
 }
 
-/// What the wall clock says more than it should.
+/// Returns the injected offset of the wall clock.
 pub(super) fn clock_ahead() -> Duration {
     delay(Point::Clock)
 }
 
-/// [`blocking`] for operations that move nothing.
+/// Like [`inject_blocking`], for operations that transfer no bytes.
 pub(super) fn check(point: Point) -> io::Result<()> {
     blocking(point, Ok(0)).map(drop)
 }
 
-/// What is heard of an operation that ended with `result`.
+/// Returns `result` with any injected failure applied.
 pub(super) fn ended(point: Point, result: io::Result<usize>) -> io::Result<usize> {
     let mut result = result;
     for rule in rules(point) {
@@ -141,13 +143,13 @@ fn rules(point: Point) -> impl Iterator<Item = &'static Rule> {
     PLAN.get().into_iter().flatten().filter(move |rule| rule.point == point)
 }
 
-/// Completions of a ring that are heard later.
+/// io_uring completions that are being delayed.
 #[derive(Debug)]
 pub(super) struct Held {
     entries: Vec<(Instant, Entry)>,
-    /// Rung when one is due.
+    /// Signalled when a delayed completion is due.
     doorbell: OwnedFd,
-    /// Nothing more is held back.
+    /// True once completions are no longer delayed.
     is_over: bool,
 }
 
@@ -156,7 +158,7 @@ impl Held {
         Self { entries: Vec::new(), doorbell, is_over: false }
     }
 
-    /// The next completion that may be heard; `point` says what it belongs to.
+    /// Returns the next completion that is due. `point` maps a completion to its fault point.
     pub(super) fn next(&mut self, ring: &mut IoUring, point: impl Fn(&Entry) -> Point) -> Option<Entry> {
         loop {
             if let Some(at) = self.entries.iter().position(|(due, _)| *due <= Instant::now()) {
@@ -168,7 +170,7 @@ impl Held {
                 return Some(entry);
             }
             self.entries.push((Instant::now() + delay, entry));
-            let doorbell = self.doorbell.try_clone().expect("there is a descriptor left");
+            let doorbell = self.doorbell.try_clone().expect("a file descriptor is available");
             thread::spawn(move || {
                 thread::sleep(delay);
                 let _ = rustix::io::write(&doorbell, &1u64.to_ne_bytes());
@@ -180,7 +182,7 @@ impl Held {
         self.entries.iter().any(|(due, _)| *due <= Instant::now())
     }
 
-    /// The ring goes: nothing is held back any more, and this is one of those that were.
+    /// Stops delaying because the ring is being dropped, and returns one of the delayed completions.
     pub(super) fn let_go(&mut self) -> Option<Entry> {
         self.is_over = true;
         self.entries.pop().map(|(_, entry)| entry)
@@ -188,22 +190,22 @@ impl Held {
 }
 
 impl Rule {
-    /// Counts an operation, and says whether it is hit.
+    /// Counts an operation, and returns whether the fault applies to it.
     fn hits(&self) -> bool {
         let number = self.seen.fetch_add(1, Ordering::Relaxed) + 1;
         let is_hit = (self.first..=self.last).contains(&number)
             && (self.percent == 100 || mix(self.seed ^ number) % 100 < self.percent)
             && self.while_exists.as_ref().is_none_or(|file| file.exists());
-        // Once is enough to know that it happened.
+        // Log only the first injection.
         if is_hit && self.hit.fetch_add(1, Ordering::Relaxed) == 0 {
-            tracing::warn!("fault {} hits operation {number}", self.text);
+            tracing::warn!(rule = %self.text, operation = number, "fault injected");
         }
         is_hit
     }
 }
 
 fn parse(text: &str) -> Result<Rule, String> {
-    let wrong = |part: &str| format!("MILLRACE_FAULTS: `{part}` of `{text}` is not known");
+    let wrong = |part: &str| format!("invalid MILLRACE_FAULTS rule `{text}`: cannot parse `{part}`");
     let mut parts = text.split(':');
     let point = match parts.next().unwrap_or_default() {
         "write" => Point::Write,
@@ -260,7 +262,7 @@ fn parse(text: &str) -> Result<Rule, String> {
     Ok(rule)
 }
 
-/// The end of splitmix64: near numbers become far ones.
+/// The splitmix64 finalizer, which maps consecutive numbers to unrelated ones.
 const fn mix(number: u64) -> u64 {
     let number = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,5 +1,4 @@
-//! Segment files as the device side uses them: where they are, opened once and kept open, and memory that `O_DIRECT`
-//! accepts.
+//! The files of a shard's log: their paths, helpers to create and open them, and a cache of open files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -18,9 +17,10 @@ use super::faults::{self, Point};
 use crate::log::SegmentNo;
 use crate::shard::CheckpointCopy;
 
-/// The directory of one shard's log: `DIR/log/<shard>/`, and the file beside it that says that the log was begun:
-/// `DIR/log-<shard>.begun`. From then on a log without segments is a log that is missing. That file is not below `log`, which
-/// may be a file system of its own, and not mounted.
+/// The directory of one shard's log, `DIR/log/<shard>/`, and its marker file `DIR/log-<shard>.begun`.
+///
+/// Once the marker exists, a log without segments is missing, not empty. The marker is outside `log` because that
+/// directory may be a separate file system that is not mounted.
 #[derive(Debug, Clone)]
 pub(super) struct LogDir {
     path: PathBuf,
@@ -33,7 +33,7 @@ impl LogDir {
         Self { path: data_dir.join("log").join(&name), begun: data_dir.join(format!("log-{name}.{BEGUN}")) }
     }
 
-    /// One that is no part of a data directory's log.
+    /// Returns a log directory that is not part of a data directory's `log` tree.
     pub(super) fn at(path: PathBuf) -> Self {
         Self { begun: path.join(BEGUN), path }
     }
@@ -42,12 +42,12 @@ impl LogDir {
         &self.path
     }
 
-    /// Whether it had a segment once.
+    /// Returns whether the log has ever had a segment.
     pub(super) fn has_begun(&self) -> bool {
         self.begun.exists()
     }
 
-    /// Remembers for good that it has one.
+    /// Durably records that the log has a segment.
     pub(super) fn note_begun(&self) -> io::Result<()> {
         if self.has_begun() {
             return Ok(());
@@ -56,7 +56,7 @@ impl LogDir {
         self.begun.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
     }
 
-    /// Whether there is any segment.
+    /// Returns whether the directory contains a segment file.
     pub(super) fn has_segments(&self) -> io::Result<bool> {
         for entry in fs::read_dir(&self.path)? {
             if entry?.file_name().to_str().and_then(Self::segment_no).is_some() {
@@ -66,40 +66,40 @@ impl LogDir {
         Ok(false)
     }
 
-    /// The file of a segment. It exists only once it is whole: see `housekeeper`.
+    /// Returns the path of a segment. The file gets this name only once it is fully prepared.
     pub(super) fn segment(&self, segment: SegmentNo) -> PathBuf {
         self.path.join(format!("{:016x}.seg", segment.0))
     }
 
-    /// The file of a segment while it is made.
+    /// Returns the path of a segment that is being prepared.
     pub(super) fn segment_tmp(&self, segment: SegmentNo) -> PathBuf {
         self.path.join(format!("{:016x}.seg.tmp", segment.0))
     }
 
-    /// The number of a segment file by its name.
+    /// Parses the segment number from a file name.
     pub(super) fn segment_no(name: &str) -> Option<SegmentNo> {
         let digits = name.strip_suffix(".seg").filter(|digits| digits.len() == 16)?;
         u64::from_str_radix(digits, 16).ok().map(SegmentNo)
     }
 
-    /// The file of a table. It exists only once it is whole: see `tables`.
+    /// Returns the path of a table. The file gets this name only once it is complete.
     pub(super) fn table(&self, table: TableId) -> PathBuf {
         self.path.join(format!("{:016x}.tbl", table.0))
     }
 
-    /// The file of a table while it is made.
+    /// Returns the path of a table that is being built.
     pub(super) fn table_tmp(&self, table: TableId) -> PathBuf {
         self.path.join(format!("{:016x}.tbl.tmp", table.0))
     }
 
-    /// The number of a table by the name of its file, or of the one that it is made in.
+    /// Parses the table ID from a final or temporary file name.
     pub(super) fn table_id(name: &str) -> Option<TableId> {
         let name = name.strip_suffix(".tmp").unwrap_or(name);
         let digits = name.strip_suffix(".tbl").filter(|digits| digits.len() == 16)?;
         u64::from_str_radix(digits, 16).ok().map(TableId)
     }
 
-    /// The list of tables.
+    /// Returns the path of the table list.
     pub(super) fn tables(&self) -> PathBuf {
         self.path.join("tables")
     }
@@ -122,8 +122,8 @@ impl LogDir {
         })
     }
 
-    /// Makes the other copy of a checkpoint anew from this one. Where there is no space for it, it goes: of two copies that
-    /// differ, the older may want what is used again.
+    /// Replaces the other checkpoint copy with a duplicate of `used`. If there is no space, removes the other copy
+    /// instead, because an older checkpoint may refer to segments that have been recycled.
     pub(super) fn mend_checkpoint(&self, used: CheckpointCopy) -> io::Result<()> {
         let (tmp, other) = (self.checkpoint_tmp(used.other()), self.checkpoint(used.other()));
         let copied = fs::copy(self.checkpoint(used), &tmp).and_then(|_| File::open(&tmp)?.sync_all());
@@ -139,13 +139,13 @@ impl LogDir {
         self.sync()
     }
 
-    /// Puts another list of tables in force.
+    /// Atomically and durably replaces the table list.
     pub(super) fn relist_tables(&self, list: &[u8]) -> io::Result<()> {
         fs::rename(self.write_tables(list)?, self.tables())?;
         self.sync()
     }
 
-    /// Writes a list of tables that is not in force yet; returns where.
+    /// Writes a table list to a temporary file, and returns the file's path.
     pub(super) fn write_tables(&self, list: &[u8]) -> io::Result<PathBuf> {
         let tmp = self.tables_tmp();
         let file = make_file(&tmp)?;
@@ -154,24 +154,24 @@ impl LogDir {
         Ok(tmp)
     }
 
-    /// Makes names in this directory durable.
+    /// Syncs the directory, which makes its entries durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
 }
 
-/// What a file of the log is opened for.
+/// The access mode of a log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum For {
-    /// Reading only.
+    /// Read only.
     Reads,
-    /// Reading and writing.
+    /// Read and write.
     Writes,
-    /// The same, and it is made when it is not there.
+    /// Read and write, creating the file if it does not exist.
     Making,
 }
 
-/// Opens a file for the log, past the page cache where the file system can.
+/// Opens a log file, with `O_DIRECT` if `direct` is set.
 pub(super) fn open_log_file(path: &Path, direct: bool, what_for: For) -> io::Result<File> {
     let flags = if direct { OFlags::DIRECT } else { OFlags::empty() };
     let file = OpenOptions::new()
@@ -188,7 +188,7 @@ pub(super) fn open_log_file(path: &Path, direct: bool, what_for: For) -> io::Res
     Ok(file)
 }
 
-/// Removes a file; that it is not there is as good.
+/// Removes a file. A missing file is not an error.
 pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -196,28 +196,30 @@ pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a directory, and those above it, that only its owner may enter.
+/// Creates a directory and its parents, accessible only to the owner.
 pub(super) fn make_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)
 }
 
-/// Makes a file that only its owner may read, or empties the one that is there.
+/// Creates a file that is accessible only to the owner, or truncates the existing file.
 pub(super) fn make_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(FILE_MODE).open(path)
 }
 
-/// Says that this file is written by this process, as long as it is open, or as the kernel still carries out a request.
+/// Takes a shared lock that marks the file as being written. The lock lasts while the file is open or the kernel still
+/// has I/O in flight for it.
 fn mark_as_written(file: &File) {
-    // Where there are no such locks, the directory's must do.
+    // If the file system does not support this lock, the data directory's lock has to suffice.
     let _ = flock(file, FlockOperation::NonBlockingLockShared);
 }
 
-/// Whether the system is short of descriptors or memory. That passes, and says nothing about the file.
+/// Returns whether the system is out of file descriptors or memory. Such an error is transient and unrelated to the
+/// file.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     has_errno(error, &[Errno::MFILE, Errno::NFILE, Errno::NOMEM])
 }
 
-/// Whether the file system has no room.
+/// Returns whether the file system or the quota is full.
 pub(super) fn is_out_of_space(error: &io::Error) -> bool {
     has_errno(error, &[Errno::NOSPC, Errno::DQUOT])
 }
@@ -226,38 +228,40 @@ fn has_errno(error: &io::Error, errnos: &[Errno]) -> bool {
     errnos.iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// An open segment, with its name for messages.
+/// An open segment file, and its path for error messages.
 #[derive(Debug)]
 pub(super) struct SegmentFile {
     pub(super) file: File,
     pub(super) path: PathBuf,
 }
 
-/// A file that is only read.
+/// A file to read from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReadFrom {
-    /// A segment that the writer has left.
+    /// A log segment.
     Segment(SegmentNo),
-    /// A table.
+    /// An index table.
     Table(TableId),
 }
 
-/// The open segment files of a shard: those that will be written, as long as they will be, and at most [`FILES_OPEN_MAX`]
-/// others for reads; of these the one that was idle longest is closed first. A file that still has work under way is
-/// closed when that ends.
+/// The open files of a shard.
+///
+/// Current and future write segments stay open. Up to [`FILES_OPEN_MAX`] other files are cached for reads, with LRU
+/// eviction. An evicted file stays open until its in-flight I/O completes.
 #[derive(Debug)]
 pub(super) struct SegmentFiles {
     dir: LogDir,
     direct: bool,
-    /// From the one that was written last on. Opened when they were made ready: a write never waits for a descriptor.
+    /// The current segment and the later ones. They are opened during preparation, so a write never waits for a file
+    /// descriptor.
     to_write: BTreeMap<SegmentNo, Arc<SegmentFile>>,
-    /// With the time of last use, counted in uses.
+    /// Files cached for reads, each with the value of `uses` at its last use.
     open: BTreeMap<ReadFrom, (u64, Arc<SegmentFile>)>,
     uses: u64,
 }
 
 impl SegmentFiles {
-    /// Opens what the writer comes to first.
+    /// Opens the segments in `to_write`, which the log writer uses first.
     pub(super) fn open(dir: LogDir, direct: bool, to_write: &[SegmentNo]) -> io::Result<Self> {
         let mut files = Self { dir, direct, to_write: BTreeMap::new(), open: BTreeMap::new(), uses: 0 };
         for segment in to_write {
@@ -268,32 +272,32 @@ impl SegmentFiles {
         Ok(files)
     }
 
-    /// The log that they are of.
+    /// Returns the log directory.
     pub(super) const fn log(&self) -> &LogDir {
         &self.dir
     }
 
-    /// Whether they are written past the kernel's cache.
+    /// Returns whether the files use `O_DIRECT`.
     pub(super) const fn is_direct(&self) -> bool {
         self.direct
     }
 
-    /// Takes the file of a segment that is ready to be written.
+    /// Adds the file of a prepared segment.
     pub(super) fn add(&mut self, segment: SegmentNo, file: SegmentFile) {
         self.to_write.insert(segment, Arc::new(file));
     }
 
-    /// The file of a segment that is written now; those before it are only read from now on.
+    /// Returns the file of the segment that is being written. Earlier segments move to the read cache.
     pub(super) fn for_write(&mut self, segment: SegmentNo) -> Arc<SegmentFile> {
         while let Some(first) = self.to_write.first_entry().filter(|first| *first.key() < segment) {
             let (written, file) = first.remove_entry();
             self.keep(ReadFrom::Segment(written), file);
         }
-        Arc::clone(self.to_write.get(&segment).expect("what is written was opened when it was made ready"))
+        Arc::clone(self.to_write.get(&segment).expect("a segment is opened during preparation, before it is written"))
     }
 
-    /// The file of a segment or a table, to read from it. When the system is short of descriptors, one that is not in use is
-    /// given up for it.
+    /// Returns a segment or table file for reading. If the system is out of file descriptors, evicts cached files and
+    /// retries.
     pub(super) fn for_read(&mut self, from: ReadFrom) -> io::Result<Arc<SegmentFile>> {
         if let ReadFrom::Segment(segment) = from
             && let Some(file) = self.to_write.get(&segment)
@@ -313,7 +317,7 @@ impl SegmentFiles {
         while opened.as_ref().is_err_and(is_shortage) && self.close_idle() {
             opened = self.open_to_read(&path);
         }
-        let told = |error: io::Error| io::Error::new(error.kind(), format!("open {}: {error}", path.display()));
+        let told = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let file = opened.map_err(|error| if is_shortage(&error) { error } else { told(error) })?;
         let file = Arc::new(SegmentFile { file, path });
         self.keep(from, Arc::clone(&file));
@@ -334,25 +338,25 @@ impl SegmentFiles {
         self.open.insert(from, (self.uses, file));
     }
 
-    /// Closes the file that was idle longest; false when there is none.
+    /// Evicts the least recently used file. Returns false if the cache is empty.
     pub(super) fn close_idle(&mut self) -> bool {
         let idle = self.open.iter().min_by_key(|(_, (used, _))| *used).map(|(from, _)| *from);
         idle.is_some_and(|from| self.open.remove(&from).is_some())
     }
 
-    /// The file is about to be removed, or recycled: it gets another name.
+    /// Evicts a file that is about to be removed, or renamed for recycling.
     pub(super) fn forget(&mut self, file: ReadFrom) {
         self.open.remove(&file);
     }
 }
 
-/// What is fixed in a data directory.
+/// Name of the superblock file, which holds the fixed parameters of a data directory.
 pub(super) const SUPERBLOCK: &str = "millrace.toml";
-/// What the names of files end with that say that a log was begun.
+/// Extension of the marker files that record that a log has had a segment.
 pub(super) const BEGUN: &str = "begun";
 const DIR_MODE: u32 = 0o700;
 pub(super) const FILE_MODE: u32 = 0o600;
-/// Open segment files per shard.
+/// Maximum number of files that a shard caches for reads.
 const FILES_OPEN_MAX: usize = 128;
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
-//! Runs a shard on a glommio executor, with the log's own io_uring beside the executor's.
+//! The glommio driver: runs a shard on a glommio executor, with a separate io_uring for the log.
 //!
-//! Requests, ended device work and the housekeeper all come by one eventfd, the doorbell. The executor waits on it and on
-//! one timer.
+//! Requests, I/O completions and housekeeper results all signal one eventfd, the doorbell. The executor waits on it and
+//! on one timer.
 //!
-//! The timer is also a watchdog. glommio-ng 0.12 can park although its one task is ready, when its preemption timer fires
-//! between a wake and the run of the task (upstream PR 53). A timer that is registered before the park ends that sleep:
-//! after [`WATCH_BUSY`] while device work is under way, since someone waits then; else after [`WATCH_IDLE`], which costs
-//! an idle core one wake per second (some 0.01 %, reckoned from 0.13 % for ten) and bounds what a request can lose to a race that takes a stall of
-//! 100 ms at just the wrong place.
+//! The timer is also a watchdog. glommio-ng 0.12 can park although its only task is ready, if its preemption timer
+//! fires between waking and running the task (upstream PR 53). A timer that is registered before parking ends that
+//! sleep. It fires after [`WATCHDOG_BUSY`] while I/O is in flight, because a client is waiting, and otherwise after
+//! [`WATCHDOG_IDLE`].
+//!
+//! The idle timer costs one wakeup per second, or about 0.01 % of a core (extrapolated from 0.13 % for ten). It bounds
+//! the delay that a request can suffer from the race, which requires a 100 ms stall at exactly the wrong point.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -25,7 +27,7 @@ use super::doorbell::Doorbell;
 use super::ring::LogRing;
 use super::seat::Seat;
 
-/// An executor for a shard.
+/// Creates an executor for a shard.
 pub(super) fn executor() -> Result<LocalExecutor, String> {
     LocalExecutorBuilder::new(Placement::Unbound)
         .name("shard")
@@ -35,7 +37,7 @@ pub(super) fn executor() -> Result<LocalExecutor, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Tries on a thread of its own whether executor and ring can be made here.
+/// Checks, on a separate thread, that an executor and an io_uring can be created on this system.
 pub(super) fn probe() -> Result<(), String> {
     let attempt = std::thread::spawn(|| {
         let executor = executor()?;
@@ -46,11 +48,10 @@ pub(super) fn probe() -> Result<(), String> {
             PollableFd::new(fd).map(drop).map_err(|error| error.to_string())
         })
     });
-    attempt.join().unwrap_or_else(|_| Err("glommio panicked when it was tried".to_owned()))
+    attempt.join().unwrap_or_else(|_| Err("glommio panicked during the probe".to_owned()))
 }
 
-/// Runs a started shard until it is told to stop.
-/// `doorbell` is another descriptor of the seat's.
+/// Runs a started shard until it is stopped. `doorbell` is a duplicate of the shard's doorbell descriptor.
 pub(super) fn run<M: Machine>(
     executor: &LocalExecutor,
     carrier: &mut Carrier<M, LogRing>,
@@ -78,12 +79,13 @@ pub(super) fn run<M: Machine>(
     });
 }
 
-/// Waits until the descriptor is readable (true) or the time is over. The descriptor's registration outlives a timeout.
+/// Waits until the descriptor is readable or the timeout elapses, and returns whether it is readable. The descriptor
+/// stays registered after a timeout.
 async fn wait(fd: &PollableFd<OwnedFd>, state: &mut PollState, at_most: Duration) -> bool {
     let mut timer = pin!(Timer::new(at_most));
     poll_fn(|context| {
         if let Poll::Ready(polled) = fd.poll_readable(context, state) {
-            polled.expect("an eventfd of ours can be polled");
+            polled.expect("the doorbell eventfd can be polled");
             return Poll::Ready(true);
         }
         timer.as_mut().poll(context).map(|_| false)
@@ -91,10 +93,11 @@ async fn wait(fd: &PollableFd<OwnedFd>, state: &mut PollState, at_most: Duration
     .await
 }
 
-/// The executor moves no data of ours: the least that glommio takes, since it locks this much three times per shard.
+/// The minimum that glommio accepts. The executor performs no data I/O, and glommio locks three times this amount per
+/// shard.
 const IO_MEMORY_BYTES: usize = 64 << 10;
-/// One descriptor and one timer are all that the executor's own rings carry.
+/// The executor's own rings carry only one descriptor and one timer.
 const RING_DEPTH: usize = 32;
-/// See the top of this file.
+/// Watchdog timeouts. See the module documentation.
 const WATCH_BUSY: Duration = Duration::from_millis(10);
 const WATCH_IDLE: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
-//! How the process ends when a shard cannot go on. Both ways are immediate, but for the last lines of the log: nothing more
-//! may be written or acknowledged.
+//! Fail-stop handling for device failures and shard panics. The process flushes its diagnostic log and exits
+//! immediately, because nothing more may be written or acknowledged.
 
 use std::sync::OnceLock;
 
@@ -8,8 +8,8 @@ use super::{EXIT_DEVICE, EXIT_PANIC};
 /// See [`before_exit`].
 static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
 
-/// Names what is called before this crate ends the process, for the sake of the log: it must return soon, and cannot stop
-/// the end. Only the first one counts.
+/// Registers a function that flushes the diagnostic log before this crate exits the process. The function must return
+/// quickly and cannot prevent the exit. Only the first registration takes effect.
 pub fn before_exit(last_words: fn()) {
     let _ = BEFORE_EXIT.set(last_words);
 }
@@ -21,8 +21,8 @@ fn end_process(status: i32) -> ! {
     std::process::exit(status);
 }
 
-/// Lives on the stack of every thread that works for a shard, and ends the process when that thread panics. The panic's
-/// own message has been logged by then.
+/// A guard that exits the process if its thread panics. Every thread that works for a shard holds one. The panic
+/// message has already been logged when the guard runs.
 #[derive(Debug)]
 pub(super) struct StopOnPanic;
 
@@ -32,15 +32,20 @@ impl Drop for StopOnPanic {
             let name = std::thread::current().name().unwrap_or("unnamed").to_owned();
             tracing::error!(
                 status = EXIT_PANIC,
-                "thread {name} of a shard panicked: the shard has lost its invariants, and the process ends"
+                thread = %name,
+                "shard thread panicked; exiting to protect the log. This is a bug: restart the server and report the panic message"
             );
             end_process(EXIT_PANIC);
         }
     }
 }
 
-/// Ends the process because the log's device failed.
+/// Exits the process because the log device has failed.
 pub(super) fn stop_on_device_failure(reason: &str) -> ! {
-    tracing::error!(status = EXIT_DEVICE, "the log cannot be written: {reason}; the process ends");
+    tracing::error!(
+        status = EXIT_DEVICE,
+        error = %reason,
+        "cannot write the log; exiting. Check the disk and the kernel log before restarting"
+    );
     end_process(EXIT_DEVICE);
 }

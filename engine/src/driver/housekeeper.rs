@@ -1,12 +1,16 @@
-//! Slow file work of one shard, on a thread of its own: making segments ready and writing checkpoints.
+//! The housekeeper: a background thread per shard that preallocates segments and writes checkpoints.
 //!
-//! Promise: a file has its final name only once all of it is durable, so a crash leaves whole files and `*.tmp`.
+//! Guarantee: a file gets its final name only once it is fully durable, so a crash leaves only complete files and
+//! `*.tmp` files.
 //!
-//! Zeros written as fast as the device takes them cost every append some milliseconds meanwhile. So they are written in
-//! small pieces with pauses, unless nothing was appended since the start (nobody is in the way), and not at all while much
-//! is appended. When the writer comes near, the rest is only allocated: extents that come that fast are large, and what
-//! the file system's journal costs them is little against half of the device's bandwidth. A checkpoint does not wait for
-//! that: its parts are written between the pieces.
+//! Zero-filling a segment at full speed would add milliseconds to every concurrent append. Zeros are therefore written
+//! in small pieces with pauses, unless nothing has been appended since startup, and not at all while the append rate is
+//! high.
+//!
+//! When the log writer approaches the segment, the remainder is only allocated. At such a rate extents are large, so
+//! the cost of file system journaling is small compared with losing half of the device's bandwidth.
+//!
+//! Checkpoint parts are written between the pieces, so a checkpoint never waits for a segment.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -33,14 +37,14 @@ use crate::log::buffer::AlignedBuf;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::CheckpointCopy;
 
-/// Something to do.
+/// A job for the housekeeper thread.
 #[derive(Debug)]
 pub(super) enum Job {
     /// See [`crate::event::Effect::PrepareSegment`].
     Prepare {
         /// The new segment.
         segment: SegmentNo,
-        /// Whose file to use.
+        /// A free segment whose file is reused.
         recycled: Option<SegmentNo>,
         /// The first bytes of the file.
         header: Bytes,
@@ -49,7 +53,7 @@ pub(super) enum Job {
     Checkpoint(CheckpointPart),
 }
 
-/// The thread; it ends when this is dropped and the job in hand is done.
+/// A handle to the housekeeper thread. Dropping it stops the thread after the current job.
 #[derive(Debug)]
 pub(super) struct Housekeeper {
     jobs: Option<Sender<Job>>,
@@ -60,7 +64,7 @@ pub(super) struct Housekeeper {
 }
 
 impl Housekeeper {
-    /// Starts the thread. It reports to `inbox`.
+    /// Starts the thread, which sends its results to `inbox`.
     pub(super) fn start(log: LogDir, segment_bytes: u64, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
         let tables = TableMaker::start(log.clone(), direct, Arc::clone(&inbox))?;
         let (jobs, todo) = bounded(JOBS_MAX);
@@ -82,54 +86,55 @@ impl Housekeeper {
         Ok(Self { jobs: Some(jobs), written_end, inbox, thread: Some(thread), tables })
     }
 
-    /// Tells it how far the log is written, so that it knows how much time it has.
+    /// Reports the end of the written log, from which the housekeeper infers how soon the next segment is needed.
     pub(super) fn note_written(&self, end: Lsn) {
         self.written_end.store(end.0, Ordering::Relaxed);
     }
 
-    /// Gives it something to do with tables.
+    /// Submits a job to the table builder.
     pub(super) fn give_tables(&self, job: TableJob) {
         self.tables.give(job);
     }
 
-    /// Gives it something to do.
+    /// Submits a job to the housekeeper thread.
     pub(super) fn give(&self, job: Job) {
-        let jobs = self.jobs.as_ref().expect("it runs until it is dropped");
-        assert!(jobs.try_send(job).is_ok(), "a shard asks for a few segments and one checkpoint part at a time");
+        let jobs = self.jobs.as_ref().expect("the thread runs until the handle is dropped");
+        assert!(jobs.try_send(job).is_ok(), "a shard requests only a few segments and one checkpoint part at a time");
     }
 }
 
 impl Drop for Housekeeper {
     fn drop(&mut self) {
         self.jobs = None;
-        // Whoever drops it goes; a segment in the making is made anew after the next start.
+        // The shard is stopping. A partly prepared segment is prepared again after the next start.
         self.inbox.stop.store(true, Ordering::Release);
-        // A panic over there has ended the process already.
+        // A panic in the thread has already exited the process.
         let _ = self.thread.take().map(JoinHandle::join);
         self.tables.end();
     }
 }
 
-/// How fast zeros are written.
+/// The speed at which a segment is zero-filled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pace {
-    /// Nobody is in the way.
+    /// There are no appends, so write at full speed.
     Unhindered,
-    /// Others use the device.
+    /// Appends use the device, so write small pieces with pauses.
     Polite,
-    /// The writer would wait.
+    /// The log writer needs the segment soon, so stop zero-filling.
     NoTime,
 }
 
-/// What the thread works on.
+/// The state of the housekeeper thread.
 struct Rooms {
     log: LogDir,
-    /// The directory of the log, to make names durable. Open all the time: a shortage of descriptors is no reason to fail.
+    /// The log directory, for syncing its entries. It stays open so that running out of file descriptors cannot fail a
+    /// sync.
     names: File,
     segment_bytes: u64,
     direct: bool,
     inbox: Arc<Inbox>,
-    /// End of the newest extent that was given to the device since the start; 0 before the first.
+    /// End of the newest extent submitted since startup, or 0 if there is none.
     written_end: Arc<AtomicU64>,
     todo: Receiver<Job>,
     /// The checkpoint that is being written.
@@ -159,15 +164,15 @@ impl Rooms {
                     PrepareFailure::Broken
                 };
                 self.tidy_up(segment, recycled, why);
-                let reason = format!("prepare {}: {error}", path.display());
+                let reason = format!("cannot prepare segment {}: {error}", path.display());
                 Completion::Event(Event::SegmentFailed { segment, why, reason })
             }
         };
         self.inbox.complete(completion);
     }
 
-    /// After a failure. A recycled file that may do next time is left where it is; the space of any other is worth more than
-    /// the work in it.
+    /// Cleans up after a failed preparation. Keeps a recycled file that a retry may be able to use. Removes any other
+    /// file, because its space is worth more than the work in it.
     fn tidy_up(&self, segment: SegmentNo, recycled: Option<SegmentNo>, why: PrepareFailure) {
         if let (Some(recycled), PrepareFailure::Broken) = (recycled, why) {
             let _ = fs::remove_file(self.log.segment(recycled));
@@ -185,21 +190,22 @@ impl Rooms {
                 let path = self.log.checkpoint_tmp(CheckpointCopy::First);
                 Event::CheckpointFailed {
                     is_shortage: is_shortage(&error),
-                    reason: format!("write {}: {error}", path.display()),
+                    reason: format!("cannot write checkpoint {}: {error}", path.display()),
                 }
             }
         };
         self.inbox.complete(Completion::Event(event));
     }
 
-    /// Pauses the making of a segment, and writes what comes of a checkpoint meanwhile. That must not wait for the whole
-    /// segment: under load it is made as slowly as the log is written, and the checkpoint has many parts.
+    /// Pauses segment preparation, and writes the checkpoint parts that arrive meanwhile. They must not wait for the
+    /// whole segment, which under load is prepared as slowly as the log is written, because a checkpoint has many
+    /// parts.
     fn pause(&mut self, time: Duration) {
         let until = Instant::now() + time;
         while let Ok(job) = self.todo.recv_deadline(until) {
             match job {
                 Job::Checkpoint(part) => self.take_checkpoint(part),
-                Job::Prepare { .. } => unreachable!("a shard asks for one segment at a time"),
+                Job::Prepare { .. } => unreachable!("a shard requests one segment at a time"),
             }
         }
     }
@@ -229,8 +235,8 @@ impl Rooms {
         Ok(file)
     }
 
-    /// Opens the file of a segment that nobody needs and takes its name away. It is opened first: as long as that fails,
-    /// nothing has changed.
+    /// Opens the file of a free segment and renames it to the new segment's temporary name. Opening comes first, so
+    /// that a failure to open changes nothing.
     fn take_recycled(&self, segment: SegmentNo, recycled: SegmentNo) -> io::Result<File> {
         let (old, tmp) = (self.log.segment(recycled), self.log.segment_tmp(segment));
         let file = match open_log_file(&old, self.direct, For::Writes) {
@@ -238,29 +244,30 @@ impl Rooms {
                 fs::rename(&old, &tmp)?;
                 file
             }
-            // An attempt before this one came so far.
+            // An earlier attempt has already renamed the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => open_log_file(&tmp, self.direct, For::Writes)?,
             Err(error) => return Err(error),
         };
-        // Durable before the new header is: else a crash could show the new header under the old name.
+        // The rename must be durable before the new header is, or a crash could leave the new header under the old
+        // name.
         self.names.sync_all()?;
         Ok(file)
     }
 
-    /// Makes the file written extents, so that no later write changes the file system's metadata, as far as time allows.
+    /// Zero-fills the file as far as time allows, so that later writes do not change file system metadata.
     fn write_zeros(&mut self, file: &File, segment: SegmentNo) -> io::Result<()> {
         let by_device = FallocateFlags::from_bits_retain(FALLOC_FL_WRITE_ZEROES);
         if rustix::fs::fallocate(file.as_fd(), by_device, 0, self.segment_bytes).is_ok() {
             return Ok(());
         }
-        // All of the space at once: it is one piece then, and too little space shows before any work is done.
+        // Allocate all space first. This keeps the file contiguous and detects a full disk before any work is done.
         rustix::fs::fallocate(file.as_fd(), FallocateFlags::empty(), 0, self.segment_bytes)?;
         let zeros = AlignedBuf::zeroed(ZEROS_BYTES);
         let mut offset = 0;
         let mut seen = (Instant::now(), self.written_end.load(Ordering::Relaxed));
         while offset < self.segment_bytes {
             if self.inbox.stop.load(Ordering::Acquire) {
-                return Err(io::Error::other("the node stops"));
+                return Err(io::Error::other("the node is shutting down"));
             }
             let pace = self.pace(segment);
             let bytes_max = match pace {
@@ -282,7 +289,8 @@ impl Rooms {
         Ok(())
     }
 
-    /// Leaves the device to others for so long, or until the writer is near: it must not wait because the device once stood still.
+    /// Pauses for `time`, or until the log writer approaches the segment. A single device stall must not make the
+    /// writer wait.
     fn leave_device(&mut self, segment: SegmentNo, time: Duration) {
         let start = Instant::now();
         while let Some(left) = time.checked_sub(start.elapsed())
@@ -293,7 +301,8 @@ impl Rooms {
         }
     }
 
-    /// Blocks while much is appended, and the writer is not near. `seen` is where the writer was, and when.
+    /// Blocks while the append rate is high and the log writer is not near the segment. `last_sample` holds the time
+    /// and log position of the previous measurement.
     fn wait_for_calm(&mut self, segment: SegmentNo, seen: &mut (Instant, u64)) {
         while seen.0.elapsed() >= LOOK && self.pace(segment) == Pace::Polite && !self.inbox.stop.load(Ordering::Acquire)
         {
@@ -306,7 +315,7 @@ impl Rooms {
         }
     }
 
-    /// How zeros are written as things stand; there is no time once the writer has come within a quarter of a segment of
+    /// Returns the current zero-fill mode. Zero-filling stops once the log writer is within a quarter of a segment of
     /// `segment`.
     fn pace(&self, segment: SegmentNo) -> Pace {
         let written_end = self.written_end.load(Ordering::Relaxed);
@@ -320,7 +329,7 @@ impl Rooms {
     }
 
     fn write_checkpoint(&mut self, part: CheckpointPart) -> io::Result<()> {
-        let not_begun = || io::Error::other("the part before it failed");
+        let not_begun = || io::Error::other("an earlier part of the checkpoint failed");
         #[cfg(feature = "faults")]
         faults::check(if matches!(part, CheckpointPart::Commit) { Point::Rename } else { Point::Checkpoint })?;
         match part {
@@ -337,12 +346,13 @@ impl Rooms {
     }
 }
 
-/// Both copies of the checkpoint in the making. Without space for the second one is better than none: segments come free by it.
+/// The two temporary files of a checkpoint that is being written. If there is no space for the second copy, one copy is
+/// written, because even that frees segments.
 #[derive(Debug)]
 struct Copies {
     first: File,
     second: Option<File>,
-    /// Bytes of each that the device may not have yet.
+    /// Bytes written to each file since the last sync.
     unsynced: usize,
 }
 
@@ -367,7 +377,7 @@ impl Copies {
         Ok(())
     }
 
-    /// What came of the second copy: none if its space ran out.
+    /// Returns the second copy, or removes it and returns `None` if the disk is full.
     fn if_space(log: &LogDir, second: io::Result<File>) -> io::Result<Option<File>> {
         match second {
             Ok(file) => Ok(Some(file)),
@@ -379,8 +389,8 @@ impl Copies {
         }
     }
 
-    /// Puts both in force: a crash between leaves two of different age, each of them whole, and of both all is there that they
-    /// need. An older one must not stay beyond that.
+    /// Renames both copies into place. A crash between the renames leaves two complete checkpoints of different ages,
+    /// and the segments that both need still exist. An older copy must not remain after this call.
     fn commit(self, log: &LogDir) -> io::Result<()> {
         self.first.sync_all()?;
         let second = self.second.map_or(Ok(None), |file| Self::if_space(log, file.sync_all().map(|()| file)))?;
@@ -392,26 +402,28 @@ impl Copies {
     }
 }
 
-/// With more of a checkpoint left to the end, appends would find all of it before them in the device's queue: a gigabyte for ten million
-/// streams.
+/// Sync interval of a checkpoint in bytes. With a single sync at the end, appends would queue behind the whole
+/// checkpoint, which is a gigabyte for ten million streams.
 const UNSYNCED_BYTES_MAX: usize = 1 << 20;
-/// The first segment of a log: nothing is acknowledged before it is there.
+/// The first segment of a log. Nothing is acknowledged before it exists.
 const FIRST: SegmentNo = SegmentNo(1);
-/// Since Linux 6.17, for devices that write zeros by themselves; others and older kernels refuse, and we write them.
+/// Offloads zero-filling to the device (Linux 6.17 and later). If the kernel or device rejects it, the housekeeper
+/// writes the zeros.
 const FALLOC_FL_WRITE_ZEROES: u32 = 0x80;
-/// Zeros written at a time, in a hurry.
+/// Size of one write at full speed.
 const ZEROS_BYTES: usize = 1 << 20;
-/// Zeros written at a time otherwise: what an append may find before it in the device's queue.
+/// Size of one throttled write. An append may queue behind this many bytes.
 const ZEROS_PACED_BYTES: usize = 128 << 10;
-/// Pause after a piece, in the time that it took: appends find the device free in fifteen cases of sixteen.
+/// Length of the pause after a write, as a multiple of the write's duration. Appends find the device idle 15 times out
+/// of 16.
 const PAUSE_FACTOR: u32 = 15;
 /// Without this bound, one disk stall of two seconds would delay the next segment and the tier flush by half a minute.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// How often the writer is looked at.
+/// Interval at which the log writer's position is sampled.
 const LOOK: Duration = Duration::from_millis(50);
-/// So much appended is calm: 32 MiB/s.
+/// The append rate below which zero-filling proceeds: 32 MiB/s.
 const CALM_BYTES_PER_MS: u128 = 32 << 10;
-/// Segments asked for ahead, and one checkpoint part. Beyond is a bug of the shard.
+/// Capacity of the job queue, for segment requests and one checkpoint part. Exceeding it is a bug in the shard.
 const JOBS_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -437,7 +449,7 @@ mod tests {
     }
 
     impl Room {
-        /// [`Event::SegmentReady`] stands for a segment that is ready, and its file.
+        /// Runs a job and returns its result. [`Completion::Ready`] is mapped to [`Event::SegmentReady`].
         fn outcome(&self, job: Job) -> Event {
             self.housekeeper.give(job);
             let start = Instant::now();
@@ -449,7 +461,7 @@ mod tests {
                         return Event::SegmentReady { segment };
                     }
                     Some(Completion::Fatal(reason)) => panic!("{reason}"),
-                    None => assert!(start.elapsed() < Duration::from_secs(30), "no answer"),
+                    None => assert!(start.elapsed() < Duration::from_secs(30), "the job timed out"),
                 }
                 thread::sleep(Duration::from_millis(1));
             }
@@ -527,7 +539,7 @@ mod tests {
             }
             fs::write(room.log.segment_tmp(SegmentNo(9)), b"a new file").unwrap();
             rooms.tidy_up(SegmentNo(9), None, why);
-            assert!(!room.log.segment_tmp(SegmentNo(9)).exists(), "its space is given back");
+            assert!(!room.log.segment_tmp(SegmentNo(9)).exists(), "the space of a new file is released");
         }
     }
 
@@ -604,7 +616,7 @@ mod tests {
             thread::sleep(2 * LOOK);
             written_end.store(275, Ordering::Relaxed);
         });
-        // As after a write that took four seconds.
+        // The uncapped pause after a write that took four seconds.
         let start = Instant::now();
         rooms.leave_device(SegmentNo(3), Duration::from_secs(60));
         assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
@@ -616,6 +628,6 @@ mod tests {
         let room = room(128 << 20);
         let start = Instant::now();
         room.outcome(prepare(1, None, 7));
-        println!("128 MiB made ready in {:?}", start.elapsed());
+        println!("prepared 128 MiB in {:?}", start.elapsed());
     }
 }

@@ -1,9 +1,11 @@
-//! The log as recovery sees it: segment files and checkpoint mapped into memory, so that only what is looked at is read.
+//! Memory-mapped log files for recovery, so that only the accessed parts are read from disk.
 //!
-//! Promise: a sector that the disk does not give back is an error with file and offset, not the end of the process. A page
-//! of a mapping that cannot be read raises SIGBUS. So a piece is read into the page cache by `pread`, which can fail,
-//! before the mapping shows it. What is left is a page that the kernel drops from its cache between the two, whose sector
-//! fails only the second time.
+//! Guarantee: an unreadable sector produces an error with the file and offset instead of killing the process. Accessing
+//! an unreadable page of a mapping raises SIGBUS, so each piece is first loaded into the page cache with `pread`, which
+//! can return an error.
+//!
+//! One risk remains: the kernel may evict a page between the `pread` and the access, and its sector may fail only on
+//! the second read.
 #![allow(unsafe_code)]
 
 use std::cell::RefCell;
@@ -24,21 +26,22 @@ use super::report::StartError;
 use crate::log::SegmentNo;
 use crate::shard::{CheckpointCopy, LogImage};
 
-/// All files of one shard's log. Dropped before the shard runs, since running writes to them.
+/// All files of one shard's log, mapped into memory. It must be dropped before the shard runs and writes to them.
 #[derive(Debug)]
 pub(super) struct DiskImage {
     segments: BTreeMap<SegmentNo, ImageFile>,
     checkpoints: [Option<ImageFile>; 2],
     list: Option<ImageFile>,
     tables: BTreeMap<TableId, ImageFile>,
-    /// What could not be read; the first one.
+    /// The first read error outside the checkpoints.
     unreadable: RefCell<Option<StartError>>,
-    /// What could not be read of a copy of the checkpoint: the other may do.
+    /// The first read error in a checkpoint copy. It is not fatal if the other copy is usable.
     unreadable_copy: RefCell<Option<StartError>>,
 }
 
 impl DiskImage {
-    /// Maps what is there. Every segment file is `segment_bytes` long: it gets its name only once it is whole.
+    /// Maps the existing files. Every segment file must be `segment_bytes` long, because it gets its name only once it
+    /// is fully allocated.
     pub(super) fn open(log: &LogDir, segment_bytes: u64) -> Result<Self, StartError> {
         let list = || StartError::io("list", log.path());
         let (mut segments, mut tables) = (BTreeMap::new(), BTreeMap::new());
@@ -52,7 +55,8 @@ impl DiskImage {
             let image = ImageFile::open(entry.path())?;
             if image.map.len() as u64 != segment_bytes {
                 let reason = format!(
-                    "{} has {} bytes where {segment_bytes} were written: restore it, or restore the directory",
+                    "segment file {} has {} bytes, but should have {segment_bytes}. Restore the file or the \
+                     whole data directory from a backup",
                     entry.path().display(),
                     image.map.len(),
                 );
@@ -71,14 +75,14 @@ impl DiskImage {
         Ok(Self { segments, checkpoints, list, tables, unreadable, unreadable_copy })
     }
 
-    /// What recovery asked for and did not get. Whatever it made of the rest must not be used then. A copy of the checkpoint is
-    /// not needed unless recovery came to nothing.
+    /// Returns the first read error. If there is one, the result of recovery must be discarded. An error in a
+    /// checkpoint copy counts only if `recovery_failed`.
     pub(super) fn into_unreadable(self, came_to_nothing: bool) -> Option<StartError> {
         let copy = self.unreadable_copy.into_inner().filter(|_| came_to_nothing);
         self.unreadable.into_inner().or(copy)
     }
 
-    /// The bytes of `range`, up to the first that cannot be read.
+    /// Returns the bytes in `range`, up to the first unreadable byte. Stores the error in `read_error`.
     fn show<'a>(file: &'a ImageFile, range: Range<u64>, unreadable: &RefCell<Option<StartError>>) -> &'a [u8] {
         let mut end = range.end.min(file.map.len() as u64);
         if range.start >= end {
@@ -136,12 +140,12 @@ impl LogImage for DiskImage {
     }
 }
 
-/// A mapped file, and which of its pieces were read.
+/// A mapped file, and a record of the pieces that have been loaded.
 #[derive(Debug)]
 struct ImageFile {
     path: PathBuf,
     map: Mmap,
-    /// By piece of [`PIECE_BYTES`].
+    /// One flag for each piece of [`PIECE_BYTES`].
     was_read: RefCell<Vec<bool>>,
 }
 
@@ -153,7 +157,8 @@ impl ImageFile {
         Ok(Self { path, map, was_read: RefCell::new(vec![false; pieces_count]) })
     }
 
-    /// Reads the pieces of `range` that were not read before; else says from where on nothing could be read.
+    /// Loads the pieces of `range` that have not been read yet. On failure, returns the offset of the first unreadable
+    /// byte.
     fn read(&self, range: Range<u64>) -> Result<(), (u64, io::Error)> {
         let mut was_read = self.was_read.borrow_mut();
         let mut memory = Vec::new();
@@ -163,7 +168,7 @@ impl ImageFile {
         if pieces.clone().all(is_read) {
             return Ok(());
         }
-        // Opened again for every look: a large log has more files than a process has descriptors.
+        // Reopen the file each time, because a large log has more files than the process has descriptors.
         let file = File::open(&self.path).map_err(|error| (range.start, error))?;
         for piece in pieces {
             let done = &mut was_read[usize::try_from(piece).expect("the file is mapped")];
@@ -174,7 +179,7 @@ impl ImageFile {
             let whole = piece * piece_bytes..((piece + 1) * piece_bytes).min(self.map.len() as u64);
             *done = read_all(&file, whole.clone(), &mut memory).is_ok();
             if !*done {
-                // What nobody asked for may be as it is.
+                // Errors outside the requested range do not matter, so retry with only that range.
                 let asked = whole.start.max(range.start / PAGE_BYTES * PAGE_BYTES)..whole.end.min(range.end);
                 read_all(&file, asked, &mut memory)?;
             }
@@ -201,17 +206,17 @@ fn read_all(file: &File, range: Range<u64>, memory: &mut [u8]) -> Result<(), (u6
 }
 
 fn map(file: &File, path: &Path) -> Result<Mmap, StartError> {
-    // SAFETY: a mapping is sound while nobody changes or shortens the file. This process has the only lock on the data
-    // directory and neither shard nor housekeeper runs before the image is dropped. Whoever changes the files of a locked
-    // directory from outside breaks more than this mapping.
+    // SAFETY: a mapping is sound as long as the file is not modified or truncated. This process holds the exclusive
+    // lock on the data directory, and neither the shard nor the housekeeper runs before the image is dropped. Modifying
+    // the files of a locked directory from outside is unsupported.
     unsafe { Mmap::map(file) }.map_err(StartError::io("map", path))
 }
 
-/// Read at a time. Recovery looks at the first block of every segment, and a few hundred may exist.
+/// Size of one read. It is small because recovery reads the first block of every segment, and there may be hundreds.
 const PIECE_BYTES: usize = 256 << 10;
-/// What tells which copy of a checkpoint is newer.
+/// Size of the checkpoint prefix that determines which copy is newer.
 const HEAD_BYTES: u64 = 4096;
-/// At least what the kernel reads at once.
+/// The kernel's minimum unit of reading.
 const PAGE_BYTES: u64 = 4096;
 
 #[cfg(test)]
@@ -256,11 +261,11 @@ mod tests {
         let len = 2 * PIECE_BYTES as u64;
         fs::write(log.segment(SegmentNo(1)), vec![7; 2 * PIECE_BYTES]).unwrap();
         let image = DiskImage::open(&log, len).unwrap();
-        // Pages of a mapping behind the end of its file raise the same signal as those that cannot be read.
+        // Mapped pages beyond the end of the file raise the same signal as unreadable pages.
         File::options().write(true).open(log.segment(SegmentNo(1))).unwrap().set_len(40_960).unwrap();
         assert_eq!(image.part(SegmentNo(1), 36_864..40_960), [7; 4096]);
         assert!(image.unreadable.borrow().is_none());
-        assert_eq!(image.part(SegmentNo(1), 4096..len).len(), 36_864, "up to what cannot be read");
+        assert_eq!(image.part(SegmentNo(1), 4096..len).len(), 36_864, "the slice ends at the first unreadable byte");
         assert_eq!(image.part(SegmentNo(1), 45_056..len).len(), 0);
         let refusal = image.into_unreadable(true).unwrap().to_string();
         assert!(refusal.contains("0000000000000001.seg at offset 40960: "), "{refusal}");

@@ -1,8 +1,11 @@
-//! Runs a shard on its front's own thread: no hop between the connection and the log (docs/adr/0002).
+//! The inline driver: runs a shard on a worker's thread, so there is no thread switch between the connection and the
+//! log (ADR 0002).
 //!
-//! The front's runtime polls a [`RunningShard`] like any task: while [`RunningShard::burst`] finds much work it is called again;
-//! then [`RunningShard::rest`] says until when to sleep. Whatever comes from fronts (this thread's as well), other shards and
-//! helpers wakes the task; the ends of device work make [`RunningShard::eventfd`] readable.
+//! The worker's runtime polls a [`RunningShard`] like any other task. It calls [`RunningShard::run_burst`] while there
+//! is much work, and then [`RunningShard::prepare_sleep`] to learn how long to sleep.
+//!
+//! Input from workers (including this one), other shards and helper threads wakes the task. I/O completions make
+//! [`RunningShard::eventfd`] readable.
 
 use std::fmt::{Debug, Formatter, Result};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,27 +24,27 @@ use super::seat::{Room, Seat};
 use super::threads::HelperThreads;
 use super::transfer::Device;
 
-/// How a hosted shard goes on after a burst without work.
+/// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostedRest {
-    /// Something came: call [`RunningShard::burst`] again.
+    /// New input has arrived, so call [`RunningShard::run_burst`] again.
     None,
-    /// Until the eventfd is readable, or until this time on the clock of the node, in microseconds.
+    /// Sleep until the eventfd is readable, or until this time on the node's clock, in microseconds.
     Until(Option<u64>),
-    /// The node stops: never call again.
+    /// The node is stopping. Do not call the shard again.
     Stop,
 }
 
-/// A shard that has recovered and waits for the thread it will run on.
+/// A recovered shard that has not yet started on its worker's thread.
 pub struct HostedShard {
     seat: Seat,
-    /// Builds what has to be built on that thread.
+    /// Builds the parts that must be created on that thread.
     build: Box<Build>,
 }
 
 type Build = dyn FnOnce() -> std::result::Result<Box<dyn Run>, StartError> + Send;
 
-/// A shard that runs on the thread which began it.
+/// A shard that runs on the thread that started it.
 pub struct RunningShard {
     seat: Seat,
     run: Box<dyn Run>,
@@ -59,7 +62,7 @@ impl Debug for RunningShard {
     }
 }
 
-/// A running shard over whatever device it has.
+/// An [`EventLoop`] with its state machine and device types erased.
 trait Run {
     fn burst(&mut self) -> usize;
     fn holds_write(&self) -> bool;
@@ -100,10 +103,11 @@ impl HostedShard {
         self.seat.shard
     }
 
-    /// Begins to run, on the thread that calls this.
+    /// Starts the shard on the calling thread.
     ///
     /// # Errors
-    /// When its helpers cannot be started.
+    ///
+    /// If its helper threads or its io_uring cannot be created.
     pub fn begin(self) -> std::result::Result<RunningShard, StartError> {
         let _guard = StopOnPanic;
         Ok(RunningShard { seat: self.seat, run: (self.build)()? })
@@ -111,20 +115,22 @@ impl HostedShard {
 }
 
 impl RunningShard {
-    /// Takes one burst of work; returns how many things were in it.
+    /// Processes one burst and returns the number of events in it.
     pub fn burst(&mut self) -> usize {
         let _guard = StopOnPanic;
         self.run.burst()
     }
 
-    /// Whether the last burst has left its write to the next, so that the front can send to other nodes first.
+    /// Returns whether the last burst deferred its write, so that the worker can send to peers first.
     #[must_use]
     pub fn holds_write(&self) -> bool {
         self.run.holds_write()
     }
 
-    /// Called after a burst with little work, or none. Unless it returns [`HostedRest::None`], call [`RunningShard::woken`] after the rest.
-    /// `task` is woken when something comes, but for the end of device work, which makes the eventfd readable.
+    /// Prepares to sleep after a burst with little or no work. Unless this returns [`HostedIdleAction::Continue`], call
+    /// [`RunningShard::on_wake`] after sleeping.
+    ///
+    /// New input wakes `task`. I/O completions make the eventfd readable instead.
     pub fn rest(&mut self, task: &Waker) -> HostedRest {
         let _guard = StopOnPanic;
         self.seat.inbox().doorbell.sleeper(task);
@@ -135,7 +141,7 @@ impl RunningShard {
         }
     }
 
-    /// The rest is over; `rang` when the eventfd was readable.
+    /// Reports that the task has woken up. `is_readable` is true if the eventfd was readable.
     pub fn woken(&mut self, rang: bool) {
         if rang {
             self.seat.inbox().doorbell.clear();
@@ -143,13 +149,13 @@ impl RunningShard {
         self.run.woken();
     }
 
-    /// Readable when device work ended during a rest. It does not block.
+    /// Returns the non-blocking eventfd that becomes readable when I/O completes during sleep.
     #[must_use]
     pub fn eventfd(&self) -> BorrowedFd<'_> {
         self.seat.inbox().doorbell.as_fd()
     }
 
-    /// Microseconds on the clock of [`HostedRest::Until`].
+    /// Returns the current time in microseconds, on the clock of [`HostedIdleAction::SleepUntil`].
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.seat.shared.clock.mono_us()
@@ -163,7 +169,7 @@ fn build<M: Machine + 'static>(
     has_ring: bool,
 ) -> std::result::Result<Box<dyn Run>, StartError> {
     let Room { seat, log, config, direct } = room;
-    let failed = || StartError::io("start the helpers of", log.path());
+    let failed = || StartError::io("start background I/O for", log.path());
     let inbox = Arc::clone(seat.inbox());
     let housekeeper =
         Housekeeper::start(log.clone(), config.segment_bytes, direct, Arc::clone(&inbox)).map_err(failed())?;
@@ -182,5 +188,5 @@ fn started<M: Machine + 'static, D: Device + 'static>(mut carrier: Carrier<M, D>
     Box::new(carrier)
 }
 
-/// A front writes by itself only for a request that came alone: then nobody else waits for the front.
+/// A worker blocks on a write only for a single request, because no other client is then waiting for the worker.
 const LONE_REQUESTS_MAX: usize = 1;

@@ -1,4 +1,4 @@
-//! Opens a data directory that no server uses, to look into it. Changes nothing.
+//! Read-only inspection of a data directory that no server is using.
 
 use std::path::Path;
 
@@ -11,32 +11,33 @@ use super::image::DiskImage;
 use super::report::StartError;
 use crate::shard::{ShardConfig, ShardReport, inspect};
 
-/// What a data directory holds.
+/// The contents of a data directory.
 #[derive(Debug)]
 pub struct Inspection {
-    /// What was fixed when it was made.
+    /// The parameters that were fixed when the directory was created.
     pub recorded: Recorded,
-    /// Its logs, by shard.
+    /// A report on each shard's log.
     pub shards: Vec<ShardReport>,
 }
 
-/// Looks into the data directory `dir`, of a node that is one of `nodes`, or alone if there are none.
+/// Inspects the data directory `dir`. `nodes` lists the members of its cluster, and is empty for a single node.
 ///
 /// # Errors
-/// When it is not there, is in use, or its files cannot be read.
+///
+/// If the directory is missing or in use, or its files cannot be read.
 pub fn inspect_directory(dir: &Path, nodes: &[ReplicaId]) -> Result<Inspection, StartError> {
     let directory = DataDirectory::open_existing(dir)?;
     let mut config = NodeConfig::new(dir.to_owned());
     let recorded = directory.recorded;
     if !nodes.is_empty() {
-        // Others have what is damaged here: it keeps nobody from starting.
+        // Other replicas hold the data that is corrupt here, so corruption does not prevent startup.
         config.voters = Voters { has_lost: true, ..Voters::of(recorded.replica_id(), nodes.to_vec()) };
     }
     let mut shards = Vec::new();
     let routes = Routes::of_one_node(recorded.placement);
     for shard in routes.shards() {
         let image = DiskImage::open(&directory.log_dir(shard), recorded.segment_bytes)?;
-        // What is in the tier only is none that is missing.
+        // Do not report segments that exist only in the tier as missing.
         let config = ShardConfig { has_tier: true, ..config.shard(shard, routes.clone(), &recorded, u64::MAX) };
         let report = inspect(&config, &image);
         if let Some(unreadable) = image.into_unreadable(report.recovery.is_err()) {

@@ -1,4 +1,5 @@
-//! What the shard of a storage class asks of its journal, which keeps its files in buckets. Whoever has the buckets does it on threads of his own.
+//! The interface between a storage-class shard and its journal, which stores the shard's files in object storage. The
+//! server implements it on its own threads.
 
 use std::fmt::{Debug, Formatter, Result as Formatted};
 use std::path::PathBuf;
@@ -7,62 +8,65 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::GroupId;
 
-/// Opens journals.
+/// A handle that opens the journals of storage classes.
 #[derive(Clone)]
 pub struct JournalDesk {
     groups: Vec<GroupId>,
     open: Arc<Open>,
 }
 
-/// Takes the journal of a class over, and makes its files in the empty directory that it is given when it asks. `None` when there is no journal.
-/// It blocks. An error is for the log.
+/// Takes over the journal of a class, and restores its files into the empty directory that the callback creates.
+/// Returns `None` if there is no journal. Blocks. The error text is logged.
 type Open =
     dyn Fn(GroupId, Begin, &dyn Fn() -> Result<PathBuf, String>) -> Result<Option<Journal>, String> + Send + Sync;
 
-/// Whether a class that has no journal gets one.
+/// Controls whether opening a journal creates it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begin {
-    /// It does.
+    /// Create the journal if it does not exist.
     IfMissing,
-    /// It does not.
+    /// Open only an existing journal.
     Never,
 }
 
-/// A journal that is open, until this is dropped.
+/// An open journal. Dropping it closes the journal.
 pub struct Journal(Box<dyn Fn(Vec<FileChange>, Done) + Send>);
 
-/// Is told when changes are durable, and the journal was nobody else's when they were given; or why that is not known. Then nothing later is durable.
+/// Completion callback for a set of changes.
+///
+/// `Ok` means that the changes are durable, and that no other node owned the journal when they were submitted. An error
+/// means that the outcome is unknown, and that no later change becomes durable.
 pub type Done = Box<dyn FnOnce(Result<(), String>) + Send>;
 
-/// What has become of a file. Changes are durable in the order in which they are given, but for a [`FileChange::Put`].
+/// A change to a file. Changes become durable in submission order, except for [`FileChange::Put`].
 #[derive(Debug)]
 pub enum FileChange {
-    /// It is new.
+    /// Creates a file.
     Make {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// How long it is.
+        /// The length of the file in bytes.
         bytes: u64,
-        /// How it begins. The rest are zeros.
+        /// The initial bytes of the file. The remainder is zero.
         head: Bytes,
     },
-    /// A part of one that was made is written, for the first time.
+    /// Writes a range of a created file. Each range is written only once.
     Write {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Where.
+        /// The offset of the range in bytes.
         offset: u64,
-        /// What.
+        /// The data to write.
         bytes: Bytes,
     },
-    /// All of it is written, and stays as it is until that is durable. It is given alone.
+    /// Stores a whole file, which must not change until the operation is durable. Must be submitted on its own.
     Put(PathBuf),
-    /// It is gone.
+    /// Removes a file.
     Remove(PathBuf),
 }
 
 impl JournalDesk {
-    /// For the classes of these groups.
+    /// Returns a handle that opens the journals of these class groups by calling `open`.
     #[must_use]
     pub fn new(
         groups: Vec<GroupId>,
@@ -90,12 +94,12 @@ impl JournalDesk {
 
 impl Debug for JournalDesk {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
-        f.write_str("JournalDesk")
+        f.write_str("JournalHandle")
     }
 }
 
 impl Journal {
-    /// Who takes its changes. Called on the shard's thread, so it never waits.
+    /// Returns a journal that passes changes to `submit`. That function runs on the shard's thread and must not block.
     #[must_use]
     pub fn new(take: impl Fn(Vec<FileChange>, Done) + Send + 'static) -> Self {
         Self(Box::new(take))

@@ -1,15 +1,17 @@
-//! The queues between fronts and shards, and among shards.
+//! The queues between workers and shards, and between shards.
 //!
-//! Every pair of a front and a shard has one *lane*: a queue of requests and a queue of answers. Promises:
+//! Each pair of a worker and a shard has one *lane*, which consists of a request queue and a response queue.
+//! Guarantees:
 //!
-//! * A shard never waits for a front. A front may have at most `outstanding_max` requests open on a lane
-//!   ([`FrontPort::send`] refuses beyond that), which bounds both queues. A follow that is cancelled may or may not
-//!   have been answered; the shard confirms the cancellation on the same queue, behind that answer if there was one,
-//!   and only this confirmation closes the request. Hence there may be twice `outstanding_max` answers.
-//! * The queues allocate memory as they fill. A node has fronts × shards lanes, and most are nearly empty.
-//! * One wake per burst: [`FrontPort::flush`] wakes the shards that were given something, if they sleep; a shard wakes
-//!   the fronts it answered once it has answered everything.
-//! * Requests of one front to one shard arrive in the order they were sent, answers in the order they were given.
+//! - A shard never blocks on a worker. A worker may have at most `outstanding_max` outstanding requests per lane, which
+//!   bounds both queues. [`WorkerPort::send`] rejects further requests.
+//! - A cancelled follow may or may not have received a reply. The shard confirms the cancellation on the same queue,
+//!   after any such reply, and only the confirmation completes the request. A lane may therefore hold twice
+//!   `outstanding_max` responses.
+//! - The queues allocate memory as they fill. A node has workers × shards lanes, and most are nearly empty.
+//! - There is one wakeup per burst. [`WorkerPort::flush`] wakes the sleeping shards that received requests. A shard
+//!   wakes workers after it has queued all of its responses.
+//! - Requests and responses on a lane are delivered in order.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -28,16 +30,16 @@ use super::throttle::Throttle;
 use super::transfer::Completion;
 use crate::event::{Event, GroupMessage, Mail, Op, Reply, ReplyTo, Request};
 
-/// What a shard puts into a lane.
+/// A message from a shard to a worker.
 #[derive(Debug)]
 pub(super) enum Answer {
-    /// An answer to the request with this token.
+    /// The reply to the request with this token.
     Reply(u64, Reply),
-    /// The follow with this token is cancelled and will not be answered any more.
+    /// The follow with this token is cancelled and gets no further reply.
     FollowOver(u64),
 }
 
-/// The queues of one front and one shard.
+/// The two queues between one worker and one shard.
 #[derive(Debug, Default)]
 pub(super) struct Lane {
     requests: SegQueue<Request>,
@@ -45,41 +47,41 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    /// Memory of a full lane, in bytes.
+    /// Returns the memory of a full lane in bytes.
     pub(super) const fn bytes(outstanding_max: usize) -> usize {
         outstanding_max * (size_of::<Request>() + 2 * size_of::<Answer>() + 3 * size_of::<usize>())
     }
 
-    /// The next request.
+    /// Removes and returns the next request.
     pub(super) fn take(&self) -> Option<Request> {
         self.requests.pop()
     }
 
-    /// Answers the front.
+    /// Queues a response for the worker.
     pub(super) fn put(&self, answer: Answer) {
         self.answers.push(answer);
     }
 }
 
-/// All that comes to one shard from other threads.
+/// All input that a shard receives from other threads.
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// Wakes the shard.
     pub(super) doorbell: Doorbell,
-    /// One per front.
+    /// One lane per worker.
     pub(super) lanes: Vec<Arc<Lane>>,
-    /// From other shards, in order. Full: the sending shard keeps the message and tries again.
-    /// With the group that each is for.
+    /// Messages from other shards, in order, each with its destination group. If the queue is full, the sender keeps
+    /// the message and retries.
     pub(super) messages: ArrayQueue<(GroupId, GroupMessage)>,
-    /// From other nodes.
+    /// Messages from other nodes.
     pub(super) heard: Heard,
-    /// From the shard's housekeeper. Never full: whoever gives them work counts it.
+    /// Results from the housekeeper. The queue never fills because the number of submitted jobs is bounded.
     pub(super) completions: ArrayQueue<Completion>,
-    /// From whoever has the tier: as many as readers wait for it, and a chunk.
+    /// Results of tier jobs, bounded by the number of waiting readers plus one chunk.
     pub(super) tiered: SegQueue<Event>,
-    /// The process wants to stop: the shard is told once.
+    /// Set when the process starts a graceful shutdown. The shard receives one `Drain` event.
     pub(super) drain: AtomicBool,
-    /// The thread shall end.
+    /// Set when the shard's thread must exit.
     pub(super) stop: AtomicBool,
 }
 
@@ -97,7 +99,7 @@ impl Inbox {
         })
     }
 
-    /// Whether there is anything to take. `drain` counts until the shard was told, which its caller knows.
+    /// Returns whether there is any input. The `drain` flag counts as input only until the caller has delivered it.
     pub(super) fn has_any(&self, drain_told: bool) -> bool {
         self.lanes.iter().any(|lane| !lane.requests.is_empty())
             || !self.completions.is_empty()
@@ -108,37 +110,40 @@ impl Inbox {
             || (!drain_told && self.drain.load(Ordering::Acquire))
     }
 
-    /// Whether a front waits to be heard.
+    /// Returns whether any worker has queued a request.
     pub(super) fn has_requests(&self) -> bool {
         self.lanes.iter().any(|lane| !lane.requests.is_empty())
     }
 
-    /// Reports the end of some work, and wakes the shard.
+    /// Queues a completion and wakes the shard.
     pub(super) fn complete(&self, completion: Completion) {
-        assert!(self.completions.push(completion).is_ok(), "no more work is given out than completions fit");
+        assert!(self.completions.push(completion).is_ok(), "the number of submitted jobs never exceeds the completion queue's capacity");
         self.doorbell.ring();
     }
 
-    /// Sets one of the two flags and wakes the shard.
+    /// Sets the `drain` or `stop` flag and wakes the shard.
     pub(super) fn raise(&self, flag: &AtomicBool) {
         flag.store(true, Ordering::Release);
         self.doorbell.ring();
     }
 }
 
-/// A front's end of its lanes. Made by `Node`, used by one thread at a time.
+/// A worker's end of its lanes. It is created by `Node` and used by one thread at a time.
 ///
-/// A front that sleeps as a task of a runtime, each time it is polled:
+/// A worker that sleeps as an async task does the following each time it is polled:
+///
 /// ```text
-/// if asleep { port.awake_task(); }
+/// if asleep { port.on_task_wake(); }
 /// while port.drain(|token, reply| ...) > 0 {}
-/// port.flush();                            // also after any sends of this turn
-/// asleep = port.prepare_sleep_of(cx.waker());      // false: poll again
+/// port.flush();                                    // also after any sends of this turn
+/// asleep = port.prepare_task_sleep(cx.waker());    // false: poll again
 /// ```
-/// A front that sleeps as a thread waits on [`FrontPort::eventfd`], between [`FrontPort::prepare_sleep`] and
-/// [`FrontPort::awake`].
 ///
-/// Requests may be sent while another task of the same thread waits so: `send` and `flush` do not touch the announcement.
+/// A worker that sleeps as a thread waits on [`WorkerPort::eventfd`], between [`WorkerPort::prepare_sleep`] and
+/// [`WorkerPort::on_wake`].
+///
+/// Other tasks on the same thread may send requests during that sleep, because `send` and `flush` do not touch the
+/// sleeping flag.
 #[derive(Debug)]
 pub struct FrontPort {
     front: u16,
@@ -149,17 +154,17 @@ pub struct FrontPort {
     peers: Option<Arc<PeerLanes>>,
 }
 
-/// A lane as its front sees it.
+/// The worker's state for one lane.
 #[derive(Debug)]
 struct PortLane {
     lane: Arc<Lane>,
     shard: Arc<Inbox>,
     outstanding_max: usize,
-    /// Requests that will be answered. Invariant: `outstanding <= outstanding_max`.
+    /// Number of requests that await a reply. Invariant: `outstanding <= outstanding_max`.
     outstanding: usize,
-    /// The follows among them; true once cancelled.
+    /// The outstanding follows by token. The value is true once the follow is cancelled.
     follows: BTreeMap<u64, bool>,
-    /// Something was queued since the last flush.
+    /// True if a request was queued since the last flush.
     dirty: bool,
 }
 
@@ -186,29 +191,32 @@ impl FrontPort {
         Self { front, clock, throttle, doorbell, lanes, peers }
     }
 
-    /// Which front this is.
+    /// Returns the index of this worker.
     #[must_use]
     pub const fn front(&self) -> u16 {
         self.front
     }
 
-    /// Queues a request; the shard sees it at the latest after [`FrontPort::flush`]. `token` comes back with the answer
-    /// and must not be in use; for ops that are not answered it is ignored. `arrived_us` is on the clock of
-    /// [`FrontPort::now_us`].
+    /// Queues a request. The shard sees it no later than the next [`WorkerPort::flush`].
+    ///
+    /// `token` is returned with the reply and must not be in use. It is ignored for operations without a reply.
+    /// `arrived_us` is on the clock of [`WorkerPort::now_us`].
     ///
     /// # Errors
-    /// Gives the op back when too much is open on this lane: nothing has happened, the client may try again later.
-    /// Ops that are not answered ([`Op::EndSession`], [`Op::CancelFollow`]) are never refused.
-    #[expect(clippy::result_large_err, reason = "the refused op goes back whole, for another try without a copy")]
+    ///
+    /// Returns the operation if the lane is full. It has had no effect, and the client may retry. Operations without a
+    /// reply ([`Op::EndSession`], [`Op::CancelFollow`]) are never rejected.
+    #[expect(clippy::result_large_err, reason = "the rejected operation is returned for a retry without a copy")]
     pub fn send(&mut self, shard: ShardId, token: u64, arrived_us: u64, op: Op) -> Result<(), Op> {
         self.send_for(None, shard, token, arrived_us, op)
     }
 
-    /// The same for a client of another node.
+    /// Like [`WorkerPort::send`], for a request that the node `forwarded_by` has forwarded.
     ///
     /// # Errors
-    /// As there.
-    #[expect(clippy::result_large_err, reason = "as above")]
+    ///
+    /// See [`WorkerPort::send`].
+    #[expect(clippy::result_large_err, reason = "see WorkerPort::send")]
     pub fn send_for(
         &mut self,
         through: Option<ReplicaId>,
@@ -223,7 +231,7 @@ impl FrontPort {
             Op::CancelFollow(follow) => {
                 match lane.follows.get_mut(follow) {
                     Some(cancelled) if !*cancelled => *cancelled = true,
-                    // Answered already, or cancelled before.
+                    // The follow has already completed or been cancelled.
                     Some(_) | None => return Ok(()),
                 }
                 lane.push(request);
@@ -265,7 +273,7 @@ impl FrontPort {
         }
     }
 
-    /// Wakes the shards that were given something since the last flush, if they sleep. Call it once per turn.
+    /// Wakes the sleeping shards that received requests since the last flush. Call this once per turn.
     pub fn flush(&mut self) {
         for lane in &mut self.lanes {
             if std::mem::take(&mut lane.dirty) {
@@ -274,8 +282,8 @@ impl FrontPort {
         }
     }
 
-    /// Takes the answers that are there, at most [`DRAIN_MAX`] per shard so that a front stays responsive; returns how
-    /// many there were.
+    /// Passes the queued replies to `on_reply`, and returns the number of responses. Takes at most [`DRAIN_MAX`] per
+    /// shard so that the worker stays responsive.
     pub fn drain(&mut self, mut answered: impl FnMut(u64, Reply)) -> usize {
         let mut count = 0;
         for lane in &mut self.lanes {
@@ -290,19 +298,21 @@ impl FrontPort {
         count
     }
 
-    /// The next thing that a shard of this thread has to say to another node.
+    /// Returns the next message that a shard has queued for this worker to send to a peer.
     #[must_use]
     pub fn take_mail(&self) -> Option<(ReplicaId, Mail)> {
         self.peers.as_ref()?.take(self.front)
     }
 
-    /// Tells a shard what another node has said.
+    /// Delivers a peer's message to a shard.
     ///
     /// # Errors
-    /// Gives it back when the shard has heard as much as it may hold: try again in a moment.
+    ///
+    /// Returns the message if the shard's queue is full. Retry shortly.
     ///
     /// # Panics
-    /// When there is no such shard.
+    ///
+    /// If the shard does not exist.
     pub fn deliver(&self, shard: ShardId, from: ReplicaId, mail: Mail) -> Result<(), Mail> {
         let inbox = &self.lanes[usize::from(shard.0)].shard;
         inbox.heard.push(mail.frames_bytes(), (from, mail)).map_err(|(_, mail)| mail)?;
@@ -310,7 +320,8 @@ impl FrontPort {
         Ok(())
     }
 
-    /// Announces that the front is about to sleep on its eventfd. False: answers are waiting, drain first.
+    /// Announces that the worker is about to sleep on its eventfd. Returns false if responses or peer messages are
+    /// waiting, which the worker must drain first.
     #[must_use]
     pub fn prepare_sleep(&mut self) -> bool {
         self.flush();
@@ -323,32 +334,34 @@ impl FrontPort {
         !waiting
     }
 
-    /// As [`FrontPort::prepare_sleep`], for a front that sleeps as a task: `task` is woken instead of the eventfd, which for
-    /// an answer from the same thread costs no system call. Call [`FrontPort::awake_task`] when it runs again.
+    /// Like [`WorkerPort::prepare_sleep`], for a worker that sleeps as a task. Responses wake `task` instead of the
+    /// eventfd, which needs no system call from the same thread. Call [`WorkerPort::on_task_wake`] when the task runs
+    /// again.
     #[must_use]
     pub fn prepare_sleep_of(&mut self, task: &Waker) -> bool {
         self.doorbell.sleeper(task);
         self.prepare_sleep()
     }
 
-    /// The task of [`FrontPort::prepare_sleep_of`] runs again. Drain after this.
+    /// Reports that the task is running again. Drain the port afterwards.
     pub fn awake_task(&self) {
         self.doorbell.awake();
     }
 
-    /// The front woke up: resets the eventfd. Drain after this.
+    /// Reports that the worker thread has woken up, and resets the eventfd. Drain the port afterwards.
     pub fn awake(&self) {
         self.doorbell.awake();
         self.doorbell.clear();
     }
 
-    /// Readable when answers came after [`FrontPort::prepare_sleep`]. It does not block.
+    /// Returns the non-blocking eventfd that becomes readable when responses arrive after
+    /// [`WorkerPort::prepare_sleep`].
     #[must_use]
     pub fn eventfd(&self) -> BorrowedFd<'_> {
         self.doorbell.as_fd()
     }
 
-    /// Microseconds on the clock of all arrival times.
+    /// Returns the current time in microseconds, on the clock used for arrival times.
     #[must_use]
     pub fn now_us(&self) -> u64 {
         self.clock.mono_us()
@@ -360,17 +373,18 @@ impl FrontPort {
         self.throttle.is_active()
     }
 
-    /// Requests that may be sent to a shard before its lane is full.
+    /// Returns the number of requests that can be sent to `shard` before its lane is full.
     ///
     /// # Panics
-    /// When there is no such shard.
+    ///
+    /// If the shard does not exist.
     #[must_use]
     pub fn places(&self, shard: ShardId) -> usize {
         let lane = &self.lanes[usize::from(shard.0)];
         lane.outstanding_max - lane.outstanding
     }
 
-    /// Requests that wait for their answer, over all shards.
+    /// Returns the number of requests that await a reply, across all shards.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.lanes.iter().map(|lane| lane.outstanding).sum()
@@ -378,7 +392,7 @@ impl FrontPort {
 }
 
 impl PortLane {
-    #[expect(clippy::result_large_err, reason = "see FrontPort::send")]
+    #[expect(clippy::result_large_err, reason = "see WorkerPort::send")]
     fn send_answered(&mut self, request: Request) -> Result<(), Op> {
         if self.outstanding == self.outstanding_max {
             return Err(request.op);
@@ -394,32 +408,32 @@ impl PortLane {
         self.dirty = true;
     }
 
-    /// Takes an answer off the books.
+    /// Updates the outstanding count for a response, and returns the reply if it is one.
     fn close(&mut self, answer: Answer) -> Option<(u64, Reply)> {
         match answer {
             Answer::Reply(token, reply) => {
-                // A follow whose cancellation is on its way stays open until that is confirmed.
+                // A cancelled follow stays outstanding until the cancellation is confirmed.
                 let cancelled = self.follows.get(&token) == Some(&true);
                 if !cancelled {
                     self.follows.remove(&token);
-                    self.outstanding = self.outstanding.checked_sub(1).expect("every request is answered once");
+                    self.outstanding = self.outstanding.checked_sub(1).expect("every request gets exactly one reply");
                 }
                 Some((token, reply))
             }
             Answer::FollowOver(token) => {
-                assert_eq!(self.follows.remove(&token), Some(true), "only a cancelled follow is confirmed, once");
-                self.outstanding = self.outstanding.checked_sub(1).expect("a follow that is open is counted");
+                assert_eq!(self.follows.remove(&token), Some(true), "a cancellation is confirmed exactly once");
+                self.outstanding = self.outstanding.checked_sub(1).expect("an outstanding follow is counted");
                 None
             }
         }
     }
 }
 
-/// Answers that a front takes from one shard at a time.
+/// Maximum number of responses that a worker takes from one shard at a time.
 pub const DRAIN_MAX: usize = 1024;
-/// Messages between groups that wait at one shard.
+/// Capacity of a shard's queue of messages between groups.
 const MESSAGES_MAX: usize = 65_536;
-/// Work of the housekeeper that ended and that the shard has not seen: as much as it takes.
+/// Capacity of a shard's completion queue. It holds the results of all jobs that the housekeeper accepts.
 const COMPLETIONS_MAX: usize = 2048;
 
 #[cfg(test)]

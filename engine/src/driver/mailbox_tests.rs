@@ -1,4 +1,4 @@
-//! The queues under threads that hammer them: order, no lost wake, and the books of what is open.
+//! Tests of the lanes: ordering and wakeups under contention, and the accounting of outstanding requests.
 
 use std::thread;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::*;
 use crate::event::{Follow, ReadLimits, SessionId, Target};
 
-/// A front port and the shards' inboxes at its other end.
+/// Returns a worker port and the inboxes of its shards.
 fn port(shards_count: usize, outstanding_max: usize) -> (FrontPort, Vec<Arc<Inbox>>) {
     let inboxes: Vec<_> = (0..shards_count).map(|_| Arc::new(Inbox::new(vec![Arc::default()]).unwrap())).collect();
     let doorbell = Arc::new(Doorbell::new().unwrap());
@@ -36,13 +36,13 @@ fn follow() -> Op {
     Op::Follow(Follow { target: target(), from_seq_num: 0, limits: ReadLimits::default() })
 }
 
-/// Blocks like a driver; fails the test when nothing comes for long: a wake was lost.
+/// Blocks like a driver. Fails the test on a timeout, which means that a wakeup was lost.
 fn sleep(doorbell: &Doorbell) {
     let timeout = Timespec { tv_sec: 20, tv_nsec: 0 };
-    assert_eq!(poll(&mut [PollFd::new(doorbell, PollFlags::IN)], Some(&timeout)).unwrap(), 1, "a wake was lost");
+    assert_eq!(poll(&mut [PollFd::new(doorbell, PollFlags::IN)], Some(&timeout)).unwrap(), 1, "a wakeup was lost");
 }
 
-/// A shard that answers each request with its token, `burst_max` at a time, until the inbox is told to stop.
+/// Runs a fake shard that replies to every request, `burst_max` at a time, until the stop flag is set.
 fn echo(inbox: &Inbox, front: &Doorbell, burst_max: usize) {
     loop {
         let mut count = 0;
@@ -72,7 +72,7 @@ fn echo(inbox: &Inbox, front: &Doorbell, burst_max: usize) {
 #[test]
 fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
     const REQUESTS: u64 = 60_000;
-    // Few open requests make both sides sleep often; many make them overtake each other.
+    // A low limit makes both sides sleep often. A high limit makes them race.
     for outstanding_max in [1, 3, 256] {
         let (mut port, inboxes) = port(2, outstanding_max);
         let front = Arc::clone(&port.doorbell);
@@ -85,7 +85,7 @@ fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
             let mut answered = [0; 2];
             while answered.iter().sum::<u64>() < REQUESTS {
                 for (shard, sent) in (0u16..).zip(&mut sent) {
-                    // The token tells shard and number.
+                    // The token encodes the shard and a sequence number.
                     while *sent < REQUESTS / 2
                         && port.send(ShardId(shard), *sent * 2 + u64::from(shard), 0, ask()).is_ok()
                     {
@@ -95,7 +95,7 @@ fn a_hammered_mailbox_loses_no_wake_and_keeps_the_order() {
                 port.flush();
                 let drained = port.drain(|token, _| {
                     let shard = usize::try_from(token % 2).unwrap();
-                    assert_eq!(token / 2, answered[shard], "answers keep the order");
+                    assert_eq!(token / 2, answered[shard], "replies arrive in order");
                     answered[shard] += 1;
                 });
                 if drained == 0 && port.prepare_sleep() {
@@ -118,7 +118,7 @@ fn a_full_lane_gives_the_op_back_and_an_answer_makes_room() {
         port.send(ShardId(0), token, 0, ask()).unwrap();
     }
     assert!(matches!(port.send(ShardId(0), 2, 0, ask()), Err(Op::GetStreamConfig { .. })));
-    // The shard has taken them, but they are still open.
+    // The shard has dequeued the requests, but they are still outstanding.
     while inboxes[0].lanes[0].take().is_some() {}
     assert!(port.send(ShardId(0), 2, 0, ask()).is_err());
     inboxes[0].lanes[0].put(Answer::Reply(0, Reply::Done));
@@ -139,12 +139,12 @@ fn a_cancelled_follow_is_open_until_that_is_confirmed() {
     assert!(matches!(lane.take().unwrap().op, Op::CancelFollow(7)));
     port.flush();
     assert!(lane.take().is_none());
-    // An answer was under way already: it is delivered, but the request stays open.
+    // A reply that was already in flight is delivered, but the request stays outstanding.
     lane.put(Answer::Reply(7, Reply::Done));
     assert_eq!(port.drain(|token, _| assert_eq!(token, 7)), 1);
     assert_eq!(port.outstanding(), 1);
     lane.put(Answer::FollowOver(7));
-    assert_eq!(port.drain(|_, _| panic!("a confirmation is not an answer")), 1);
+    assert_eq!(port.drain(|_, _| panic!("a confirmation is not a reply")), 1);
     assert_eq!(port.outstanding(), 0);
     // Nothing to cancel any more.
     port.send(ShardId(0), 0, 0, Op::CancelFollow(7)).unwrap();
@@ -186,5 +186,5 @@ fn a_busy_side_is_not_signalled() {
     assert!(!is_readable());
     thread::sleep(Duration::from_millis(1));
     doorbell.ring();
-    assert!(!is_readable(), "one announcement, one wake");
+    assert!(!is_readable(), "each sleep announcement causes at most one wakeup");
 }

@@ -1,13 +1,20 @@
-//! Runs shards on cores: carries out effects, reports events, and decides nothing about streams or the log.
+//! The drivers, which run shards on threads. They execute effects and deliver events, but make no decisions about
+//! streams or the log.
 //!
-//! A [`Node`] is all shards of a process over one data directory. Fronts reach them through [`FrontPort`]s. Three drivers
-//! run a shard: `inline` (on the thread of a front), `glommio` (an executor and an io_uring of its own per core) and
-//! `threads` (blocking system calls); what they share is `carry`. The shard of a storage class has a driver of its own, `class`.
-//! Two things end the process at once, each with its own exit status: a write or sync that failed
-//! ([`EXIT_DEVICE`]) and a panic on a thread of a shard ([`EXIT_PANIC`]).
+//! A [`Node`] holds all shards of a process, which share one data directory. Workers reach them through
+//! [`WorkerPort`]s. Three drivers share one event loop and differ in how they wait:
 //!
-//! Floors inside: `appends`, `clock`, `doorbell`, `faults`, `files`, `device`, `guard`, `journal` < `peers`, `transfer`, `report` < `mailbox` < `tables` < `tier`, `basins`, `tokens`, `config`,
-//! `image`, `owner` < `seat`, `directory`, `ring` < `housekeeper` < `carry` < `inline`, `glommio`, `threads`, `class` < `node`.
+//! - `inline` runs a shard on a worker's thread.
+//! - `glommio` gives each shard its own executor and io_uring.
+//! - `threads` uses blocking system calls.
+//!
+//! Storage-class shards have a separate driver.
+//!
+//! Two failures exit the process immediately: a failed write or sync ([`EXIT_DEVICE`]), and a panic on a shard's thread
+//! ([`EXIT_PANIC`]).
+//!
+//! The modules are layered, from the bottom: clocks, files and I/O requests; queues and shared directories; the data
+//! directory and background threads; the event loop; the drivers; the [`Node`].
 
 mod affinity;
 mod basins;
@@ -68,7 +75,7 @@ pub use throttle::Throttle;
 pub use tier::{TierDesk, TierOrder};
 pub use tokens::{Grant, NEWS_TIME_MAX, TokenDirectory};
 
-/// Exit status after a failed write or sync of the log: what the device promised cannot be trusted any more.
+/// Exit status after a failed write or sync of the log, after which the device's durability cannot be trusted.
 pub const EXIT_DEVICE: i32 = 70;
-/// Exit status after a panic on a shard: it has lost its invariants and must not write another byte.
+/// Exit status after a panic on a shard's thread. The shard's invariants may be broken, so it must not write again.
 pub const EXIT_PANIC: i32 = 71;

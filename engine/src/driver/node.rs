@@ -1,4 +1,4 @@
-//! All shards of a process over one data directory: starts them, hands out their ports, stops them.
+//! Startup and shutdown of all shards of a process, which share one data directory.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -37,30 +37,31 @@ use super::{glommio, threads};
 use crate::log::SegmentNo;
 use crate::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig, ShardStats};
 
-/// The running shards. Dropping it stops them.
+/// The running shards of a process. Dropping the node stops them.
 #[derive(Debug)]
 pub struct Node {
     shared: Arc<Shared>,
     report: NodeReport,
-    /// By front; `None` once taken.
+    /// The port of each worker, or `None` once it has been taken.
     ports: Mutex<Vec<Option<FrontPort>>>,
     threads: Vec<JoinHandle<()>>,
-    /// Shards that wait for their front's thread; only of the inline driver.
+    /// With the inline driver, the shards that their workers have not taken yet.
     hosted: Mutex<Vec<HostedShard>>,
-    /// Held as long as anything of ours may write.
+    /// Keeps the directory locked while any thread may write to it.
     directory: DataDirectory,
 }
 
 impl Node {
-    /// Opens or makes the data directory, recovers all shards and starts them.
+    /// Opens or creates the data directory, recovers all shards and starts them.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing runs then, and nothing was written to the logs.
+    ///
+    /// See [`StartError`]. After an error no shard is running, and nothing has been written to the logs.
     pub fn start(config: NodeConfig) -> Result<Self, StartError> {
         Self::start_machines(&config, |config, image| Shard::recover(config, image))
     }
 
-    /// [`Node::start`] with any kind of machine.
+    /// Like [`Node::start`], for any state machine.
     pub(super) fn start_machines<M: Machine + Send + 'static>(
         config: &NodeConfig,
         recover: Recover<M>,
@@ -68,7 +69,7 @@ impl Node {
         config.check()?;
         let (driver, driver_reason) = choose(config.driver)?;
         let directory = DataDirectory::open(config)?;
-        let probed = probe_device(&directory.dir).map_err(StartError::io("probe", &directory.dir));
+        let probed = probe_device(&directory.dir).map_err(StartError::io("write a test file in", &directory.dir));
         let fits = probed.and_then(|device| Ok((device, directory.segments_max(config.log_bytes_max)?)));
         let (device, segments_max) = match fits {
             Ok(fits) => fits,
@@ -79,8 +80,8 @@ impl Node {
         };
         let mut notices = directory.notices.clone();
         notices.extend(directory.shortage());
-        // Before what may refuse the start: it may be the reason.
-        notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+        // Log the warnings first, because they may explain a startup failure.
+        notices.iter().for_each(|notice| tracing::warn!(detail = %notice, "data directory warning"));
         let shared = share(config, &directory, device)?;
         let mut rooms = Vec::new();
         for shard in 0..directory.recorded.placement.shards_count {
@@ -136,18 +137,19 @@ impl Node {
         Ok(Self { shared, report, ports, threads, hosted: Mutex::new(hosted), directory })
     }
 
-    /// The port of front `front`, to be moved to its thread.
+    /// Takes the port of `worker`, to be moved to that worker's thread.
     ///
     /// # Panics
-    /// When it was taken before, or there is no such front.
+    ///
+    /// If the port has already been taken, or the worker does not exist.
     #[must_use]
     pub fn front_port(&self, front: u16) -> FrontPort {
         let mut ports = self.ports.lock().unwrap_or_else(PoisonError::into_inner);
-        ports[usize::from(front)].take().expect("a port is taken once")
+        ports[usize::from(front)].take().expect("a port is taken only once")
     }
 
-    /// The shards that run on the thread of front `front`, to be moved there; none unless the driver is
-    /// [`DriverKind::Inline`]. They must run for as long as the node is asked anything.
+    /// Takes the shards that run on the thread of `worker`. The result is empty unless the driver is
+    /// [`DriverKind::Inline`]. The worker must run them for as long as the node receives requests.
     #[must_use]
     pub fn hosted_shards(&self, front: u16) -> Vec<HostedShard> {
         let fronts_count = self.shared.fronts.len();
@@ -158,43 +160,43 @@ impl Node {
         ours
     }
 
-    /// What is in force.
+    /// Returns the startup report.
     #[must_use]
     pub const fn report(&self) -> &NodeReport {
         &self.report
     }
 
-    /// The committed basins.
+    /// Returns the directory of committed basins.
     #[must_use]
     pub fn basins(&self) -> Arc<BasinDirectory> {
         Arc::clone(&self.shared.basins)
     }
 
-    /// The committed access tokens.
+    /// Returns the directory of committed access tokens.
     #[must_use]
     pub fn tokens(&self) -> Arc<TokenDirectory> {
         Arc::clone(&self.shared.tokens)
     }
 
-    /// Which groups there are, and on which shards.
+    /// Returns the mapping of groups to shards.
     #[must_use]
     pub fn routes(&self) -> Routes {
         self.shared.routes.clone()
     }
 
-    /// Who leads each group; `None` when there is no other node.
+    /// Returns the leader of each group, or `None` on a single node.
     #[must_use]
     pub fn leaders(&self) -> Option<Arc<Leaders>> {
         self.shared.peers.as_ref().map(|peers| Arc::clone(&peers.leaders))
     }
 
-    /// The clock of all arrival times.
+    /// Returns the clock used for arrival times.
     #[must_use]
     pub fn clock(&self) -> Clock {
         self.shared.clock
     }
 
-    /// Counters and gauges by shard, a moment old.
+    /// Returns the most recently published statistics of each shard.
     #[must_use]
     pub fn stats(&self) -> Vec<ShardStats> {
         let now_us = self.shared.clock.mono_us();
@@ -206,7 +208,7 @@ impl Node {
         self.shared.boards.iter().take(shards_count).map(Board::stats).map(aged).collect()
     }
 
-    /// The same of the storage classes that this node serves just now, each with its name.
+    /// Returns the name and statistics of each storage-class shard that this node currently serves.
     #[must_use]
     pub fn class_stats(&self) -> Vec<(&'static str, ShardStats)> {
         let of = |(group, shard): &(GroupId, ShardId)| {
@@ -223,8 +225,8 @@ impl Node {
         classes.filter_map(|(group, _)| group.class_name()).collect()
     }
 
-    /// Tells the shards to refuse new appends and waits until all that was accepted is durable and answered; false when
-    /// that takes longer than `patience`. Fronts go on taking answers meanwhile.
+    /// Makes the shards reject new appends, and waits until all accepted requests are durable and have replies. Returns
+    /// false if that takes longer than `timeout`. Workers must keep draining their ports meanwhile.
     #[must_use]
     pub fn drain(&self, patience: Duration) -> bool {
         for inbox in self.shared.inboxes.iter() {
@@ -240,15 +242,16 @@ impl Node {
         true
     }
 
-    /// Ends all threads; what was not answered by then never is.
+    /// Stops all threads. Outstanding requests get no reply.
     pub fn stop(self) {
         drop(self);
     }
 
-    /// Ends all threads after a drain, and notes in the directory that nothing was left undone.
+    /// Stops all threads after a drain, and records a clean shutdown in the data directory.
     ///
     /// # Errors
-    /// When that cannot be noted; everything durable is safe all the same.
+    ///
+    /// If the clean shutdown cannot be recorded. Durable data is not affected.
     pub fn leave(mut self) -> std::io::Result<()> {
         self.end_threads();
         self.directory.leave()
@@ -259,7 +262,7 @@ impl Node {
             inbox.raise(&inbox.stop);
         }
         for thread in self.threads.drain(..) {
-            // A panic over there has ended the process already.
+            // A panic in the thread has already exited the process.
             let _ = thread.join();
         }
     }
@@ -271,30 +274,31 @@ impl Drop for Node {
     }
 }
 
-/// The driver in force, and why.
+/// Returns the driver to use, and the reason for the startup report.
 fn choose(asked: Driver) -> Result<(DriverKind, String), StartError> {
     match asked {
-        Driver::Threads => Ok((DriverKind::Threads, "asked for".to_owned())),
+        Driver::Threads => Ok((DriverKind::Threads, "selected with --driver".to_owned())),
         Driver::Glommio => match glommio::probe() {
-            Ok(()) => Ok((DriverKind::Glommio, "asked for".to_owned())),
+            Ok(()) => Ok((DriverKind::Glommio, "selected with --driver".to_owned())),
             Err(reason) => Err(StartError::Driver(format!(
-                "the glommio driver does not run here ({reason}): allow io_uring, or use the inline or the threads driver"
+                "the glommio driver is not available on this system: {reason}. Enable io_uring (container \
+                 seccomp profiles often block it), or use --driver inline or --driver threads"
             ))),
         },
         Driver::Inline | Driver::Auto => {
             let device = match LogRing::probe() {
-                Ok(()) => "io_uring works here and carries the log".to_owned(),
-                Err(reason) => format!("the log is carried by helper threads, io_uring does not work here: {reason}"),
+                Ok(()) => "log I/O uses io_uring".to_owned(),
+                Err(reason) => format!("log I/O uses helper threads because io_uring is unavailable: {reason}"),
             };
             Ok((DriverKind::Inline, device))
         }
     }
 }
 
-/// Makes all queues.
+/// Creates the queues and other state that the node's threads share.
 fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) -> Result<Arc<Shared>, StartError> {
     let shards = 0..usize::from(directory.recorded.placement.shards_count) + config.classes().len();
-    let failed = || StartError::io("make an eventfd for", &directory.dir);
+    let failed = || StartError::io("create an eventfd for", &directory.dir);
     let lanes = || (0..config.fronts).map(|_| Arc::new(Lane::default())).collect();
     let inboxes = shards.clone().map(|_| Ok(Arc::new(Inbox::new(lanes()).map_err(failed())?)));
     let fronts = (0..config.fronts).map(|_| Ok(Arc::new(Doorbell::new().map_err(failed())?)));
@@ -318,12 +322,12 @@ fn share(config: &NodeConfig, directory: &DataDirectory, device: DeviceProbe) ->
     }))
 }
 
-/// Starts a thread for each storage class.
+/// Starts a thread for each storage-class shard.
 fn start_classes(config: &NodeConfig, shared: &Arc<Shared>, dir: &Path) -> Result<Vec<JoinHandle<()>>, StartError> {
     let Some(journals) = &config.journals else { return Ok(Vec::new()) };
     let start = |&(group, shard): &(GroupId, ShardId)| {
         let seat = Seat { shard, shared: Arc::clone(shared) };
-        let dir = dir.join(format!("{}.tmp", group.class_name().expect("it is of a class")));
+        let dir = dir.join(format!("{}.tmp", group.class_name().expect("the group belongs to a storage class")));
         let failed = StartError::io("start a thread for", &dir);
         class::start(ClassRoom {
             seat,
@@ -337,10 +341,11 @@ fn start_classes(config: &NodeConfig, shared: &Arc<Shared>, dir: &Path) -> Resul
     shared.routes.classes().iter().map(start).collect()
 }
 
-/// How a shard comes to be.
+/// A function that recovers a state machine from its log.
 type Recover<M> = fn(ShardConfig, &dyn LogImage) -> Result<(M, Recovered), RecoveryError>;
 
-/// Starts a thread per shard. All recover at the same time; none runs before all have recovered, and `settle` has followed.
+/// Starts one thread per shard. The shards recover in parallel, and none runs until all have recovered and
+/// `after_recovery` has succeeded.
 fn start_threads<M: Machine + 'static>(
     rooms: Vec<Room>,
     driver: DriverKind,
@@ -364,12 +369,12 @@ fn start_threads<M: Machine + 'static>(
         threads.push(thread.map_err(StartError::io("start a thread for", &path))?);
         gates.push((to_shard, from_shard));
     }
-    let answer = |from_shard: &Receiver<_>| from_shard.recv().expect("a shard's thread says how it began");
-    // A shard whose gate is dropped before it was told to go ends its thread.
+    let answer = |from_shard: &Receiver<_>| from_shard.recv().expect("a shard thread reports its startup result");
+    // A shard thread exits if its channel is dropped before the start signal.
     let recovered = gates.iter().map(|(_, from_shard)| answer(from_shard)).collect::<Result<_, _>>()?;
     settle()?;
     for (to_shard, _) in &gates {
-        to_shard.send(()).expect("the shard waits for it");
+        to_shard.send(()).expect("the shard thread waits for the start signal");
     }
     for (_, from_shard) in &gates {
         answer(from_shard)?;
@@ -377,7 +382,7 @@ fn start_threads<M: Machine + 'static>(
     Ok((threads, recovered))
 }
 
-/// Recovers all shards at the same time, each on a thread of its own, for fronts to host.
+/// Recovers all shards in parallel, on temporary threads, for the inline driver.
 fn recover_all<M: Machine + Send + 'static>(
     rooms: Vec<Room>,
     recover: Recover<M>,
@@ -385,7 +390,7 @@ fn recover_all<M: Machine + Send + 'static>(
     let has_ring = LogRing::probe().is_ok();
     let recovered: Vec<Result<(Room, M, Recovered), StartError>> = thread::scope(|scope| {
         let threads: Vec<_> = rooms.into_iter().map(|room| scope.spawn(move || recover_one(room, recover))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a panic in recovery ends the process")).collect()
+        threads.into_iter().map(|thread| thread.join().expect("a panic during recovery exits the process")).collect()
     });
     let mut hosted = Vec::new();
     let mut reports = Vec::new();
@@ -413,19 +418,19 @@ fn recover_one<M>(room: Room, recover: Recover<M>) -> Result<(Room, M, Recovered
     make_durable(&room.log, &report.replayed)?;
     if let Some(used) = report.mend {
         let path = room.log.checkpoint(used.other());
-        room.log.mend_checkpoint(used).map_err(StartError::io("write another copy of the checkpoint to", &path))?;
+        room.log.mend_checkpoint(used).map_err(StartError::io("repair the checkpoint copy", &path))?;
     }
     if let Some(list) = &report.relist {
         let path = room.log.tables();
-        room.log.relist_tables(list).map_err(StartError::io("write another list of tables to", &path))?;
+        room.log.relist_tables(list).map_err(StartError::io("rewrite the table list", &path))?;
     }
     remove_leftovers(&room.log, &report.tables);
     remember(&room.log)?;
     Ok((room, machine, report))
 }
 
-/// Syncs what recovery read back, and the names of all files. A process that was killed leaves extents, and files that it
-/// had just made, in the caches of the kernel and of the disk: they are served from here on, so they have to stay.
+/// Syncs the replayed segments and the log directory. A killed process can leave extents and new files in the page
+/// cache or the device's cache. They are served from now on, so they must be durable.
 fn make_durable(log: &LogDir, replayed: &[SegmentNo]) -> Result<(), StartError> {
     for segment in replayed {
         let path = log.segment(*segment);
@@ -437,7 +442,8 @@ fn make_durable(log: &LogDir, replayed: &[SegmentNo]) -> Result<(), StartError> 
     log.sync().map_err(StartError::io("sync", log.path()))
 }
 
-/// Removes tables that are not in force. What cannot be removed is in nobody's way: another attempt is made with the next start.
+/// Removes tables that are not in the table list. A file that cannot be removed is harmless, and the next start tries
+/// again.
 fn remove_leftovers(log: &LogDir, tables: &[TableId]) {
     for entry in fs::read_dir(log.path()).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -448,50 +454,52 @@ fn remove_leftovers(log: &LogDir, tables: &[TableId]) {
     }
 }
 
-/// Remembers that a log has segments: one that an older program began, or of which a kill left only them.
+/// Creates the marker file for a log that has segments. The marker is absent if an older version created the log, or a
+/// crash preceded its creation.
 fn remember(log: &LogDir) -> Result<(), StartError> {
     match log.has_segments().and_then(|has| if has { log.note_begun() } else { Ok(()) }) {
-        // Without a free block it is remembered at the next start.
-        Err(error) if !is_out_of_space(&error) => Err(StartError::io("note the beginning of", log.path())(error)),
+        // If the disk is full, the next start creates the marker.
+        Err(error) if !is_out_of_space(&error) => Err(StartError::io("create the marker file for", log.path())(error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// Opens what the writer of a shard comes to first.
+/// Opens the segments that the shard's log writer uses first.
 fn files_of(room: &Room, recovered: &Recovered) -> Result<SegmentFiles, StartError> {
-    let failed = StartError::io("open segments to write in", room.log.path());
+    let failed = StartError::io("open segments for writing in", room.log.path());
     SegmentFiles::open(room.log.clone(), room.direct, &recovered.to_write).map_err(failed)
 }
 
-/// Between the thread that starts a node and that of a shard: recovered -> go -> started.
+/// A shard thread's channels for the startup handshake: recovered, start signal, started.
 struct Gate {
     to_node: Sender<Result<Recovered, StartError>>,
     from_node: Receiver<()>,
 }
 
-/// The life of a shard's thread.
+/// The main function of a shard's thread.
 fn live<M: Machine>(room: Room, driver: DriverKind, recover: Recover<M>, gate: &Gate) -> Result<(), StartError> {
     let (room, machine, recovered) = recover_one(room, recover)?;
     let files = files_of(&room, &recovered)?;
     let Room { seat, log, config, direct } = room;
     let segment_bytes = config.segment_bytes;
     if gate.to_node.send(Ok(recovered.clone())).is_err() || gate.from_node.recv().is_err() {
-        // Another shard cannot start.
+        // Another shard failed to start.
         return Ok(());
     }
     let started = || {
         if let Some(affinity) = seat.shared.pin_threads.then(Affinity::current).flatten() {
             affinity.pin(seat.shared.fronts.len() + usize::from(seat.shard.0));
         }
-        gate.to_node.send(Ok(recovered)).expect("the node waits for it");
+        gate.to_node.send(Ok(recovered)).expect("the node waits for the startup result");
     };
-    let io_failed = || StartError::io("start the helpers of", log.path());
+    let io_failed = || StartError::io("start background I/O for", log.path());
     let inbox = seat.inbox();
     let housekeeper = Housekeeper::start(log.clone(), segment_bytes, direct, Arc::clone(inbox)).map_err(io_failed())?;
     let durability = seat.shared.durability;
     match driver {
         DriverKind::Glommio => {
-            let executor = glommio::executor().map_err(|reason| StartError::Driver(format!("glommio: {reason}")))?;
+            let executor = glommio::executor().map_err(|reason| StartError::Driver(format!("cannot create a glommio executor: {reason}. Check the locked-memory limit (ulimit -l), or use \
+             --driver inline")))?;
             let ring = LogRing::new(inbox.doorbell.as_fd(), durability).map_err(io_failed())?;
             let doorbell = inbox.doorbell.as_fd().try_clone_to_owned().map_err(io_failed())?;
             let mut carrier = Carrier::new(machine, ring, files, housekeeper, seat.clone());
@@ -515,5 +523,5 @@ fn live<M: Machine>(room: Room, driver: DriverKind, recover: Recover<M>, gate: &
 #[path = "node_tests.rs"]
 mod tests;
 
-/// How often a drain looks whether it is over.
+/// Interval at which a drain checks for completion.
 const DRAIN_LOOK: Duration = Duration::from_millis(5);

@@ -1,4 +1,4 @@
-//! All drivers, with a machine that keeps every part of them busy.
+//! Tests of all drivers, mostly with a test machine that exercises every effect.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -23,7 +23,7 @@ fn config(dir: &Path, driver: Driver) -> NodeConfig {
     NodeConfig { driver, shards, segment_bytes: 16 << 20, log_bytes_max, ..NodeConfig::new(dir.join("data")) }
 }
 
-/// A node with a thread for each shard that the driver leaves to its fronts. It stops when it is dropped.
+/// A node with a thread for each hosted shard, in place of workers. Dropping it stops the node.
 struct Running {
     node: Option<Node>,
     hosts: Vec<JoinHandle<()>>,
@@ -45,7 +45,7 @@ impl std::ops::Deref for Running {
     type Target = Node;
 
     fn deref(&self) -> &Node {
-        self.node.as_ref().expect("there until the drop")
+        self.node.as_ref().expect("the node exists until drop")
     }
 }
 
@@ -58,7 +58,7 @@ impl Drop for Running {
     }
 }
 
-/// A waker of a thread that sleeps on an eventfd.
+/// A waker for a thread that sleeps on an eventfd.
 struct Bell(OwnedFd);
 
 impl Wake for Bell {
@@ -67,7 +67,7 @@ impl Wake for Bell {
     }
 }
 
-/// What a front does with a shard on its thread.
+/// Runs a hosted shard as a worker would.
 fn run_hosted(shard: HostedShard) {
     let mut shard = shard.begin().unwrap();
     let bell = Arc::new(Bell(eventfd(0, EventfdFlags::NONBLOCK).unwrap()));
@@ -108,7 +108,7 @@ fn basin() -> BasinName {
     BasinName::try_from("basin-of-tests").unwrap()
 }
 
-/// Makes the clerk write this many bytes.
+/// Returns an operation that makes the test machine write this many bytes.
 fn write(bytes: usize) -> Op {
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
     Op::ListStreams { basin_id: BasinId(1), prefix, start_after, limit: bytes }
@@ -124,7 +124,7 @@ fn batch(bodies: &[&[u8]]) -> Batch {
     builder.finish().unwrap()
 }
 
-/// Blocks until answers come, then hands them over; the test fails when none come for long.
+/// Blocks until replies arrive, and passes them to `on_reply`. Fails the test on a timeout.
 fn answers(port: &mut FrontPort, mut answered: impl FnMut(u64, Reply)) {
     loop {
         port.flush();
@@ -134,13 +134,13 @@ fn answers(port: &mut FrontPort, mut answered: impl FnMut(u64, Reply)) {
         if port.prepare_sleep() {
             let timeout = Timespec { tv_sec: 20, tv_nsec: 0 };
             let fd = port.eventfd();
-            assert_eq!(poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)).unwrap(), 1, "no answer came");
+            assert_eq!(poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout)).unwrap(), 1, "timed out waiting for a reply");
             port.awake();
         }
     }
 }
 
-/// Asks one thing and waits for its answer.
+/// Sends one request and waits for its reply.
 fn ask(port: &mut FrontPort, shard: u16, token: u64, op: Op) -> Reply {
     let arrived_us = port.now_us();
     port.send(ShardId(shard), token, arrived_us, op).unwrap();
@@ -149,7 +149,7 @@ fn ask(port: &mut FrontPort, shard: u16, token: u64, op: Op) -> Reply {
         assert_eq!(got, token);
         answer = Some(reply);
     });
-    answer.expect("one answer came")
+    answer.expect("one reply arrived")
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn every_effect_is_carried_out_and_every_event_reported() {
         }
         let create = Op::CreateBasin { basin: basin(), config: BasinConfig::default(), request_key: None };
         assert!(matches!(ask(&mut port, 0, 5, create), Reply::Basin(..)));
-        assert!(node.basins().get(&basin()).is_some(), "a change is visible before the reply behind it");
+        assert!(node.basins().get(&basin()).is_some(), "a change is visible before the reply that follows it");
         assert!(matches!(ask(&mut port, 0, 6, Op::DeleteBasin { basin: basin() }), Reply::Done));
         drop(node);
         let checkpoint = dir.path().join("data/log/01/checkpoint");
@@ -220,7 +220,7 @@ fn a_drain_waits_for_what_is_open_and_a_cancelled_follow_is_not() {
         port.send(ShardId(0), 1, 0, follow()).unwrap();
         port.send(ShardId(0), 2, 0, follow()).unwrap();
         port.send(ShardId(0), 0, 0, Op::CancelFollow(1)).unwrap();
-        answers(&mut port, |token, reply| panic!("nothing to answer, but {token} got {reply:?}"));
+        answers(&mut port, |token, reply| panic!("unexpected reply {reply:?} to request {token}"));
         assert_eq!(port.outstanding(), 1);
         assert!(node.drain(Duration::from_secs(20)));
         let mut failures = Vec::new();
@@ -244,9 +244,9 @@ fn a_restart_finds_the_segment_and_a_damaged_shard_keeps_all_from_starting() {
         let second = Node::start_machines(&config(dir.path(), driver), Clerk::recover);
         assert!(matches!(second, Err(StartError::InUse { process: Some(_), .. })));
     }
-    fs::write(dir.path().join("data/log/01/checkpoint"), b"damaged").unwrap();
+    fs::write(dir.path().join("data/log/01/checkpoint"), b"corrupt").unwrap();
     let refusal = Node::start_machines(&config(dir.path(), Driver::Threads), Clerk::recover).unwrap_err();
-    assert_eq!(refusal.to_string(), "shard 1: the checkpoint is damaged");
+    assert_eq!(refusal.to_string(), "shard 1: the checkpoint is corrupt");
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn appends_are_found_again_by_the_other_driver() {
     }
 }
 
-/// The exit status of this very test when it runs alone in a process of its own and does `what`.
+/// Runs `test` in a child process with the given scenario, and returns its exit status.
 fn exit_status(test: &str, what: &str) -> Option<i32> {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", test, "--nocapture"]).env(CHILD, what);
@@ -321,12 +321,12 @@ fn a_failed_device_and_a_panic_end_the_process_each_with_its_own_status() {
     let op = if what.ends_with("panic") {
         Op::EnsureBasin { basin: basin(), config: BasinConfig::default() }
     } else {
-        // Whoever is answered knows that the segment is ready.
+        // A reply to a write implies that the segment is ready.
         assert!(matches!(ask(&mut port, 0, 1, write(100)), Reply::Done));
         Op::MeterStorage(StorageOf::BasinsAfter(BasinId(0)))
     };
     let _ = ask(&mut port, 0, 2, op);
-    unreachable!("the process has ended");
+    unreachable!("the process has exited");
 }
 
 #[test]
@@ -338,13 +338,13 @@ fn an_idle_node_uses_no_cpu() {
         thread::sleep(Duration::from_millis(200));
         let before = shard_cpu_ticks();
         thread::sleep(Duration::from_millis(1500));
-        // Shards of tests that run beside this one are busy: only the least busy of all counts.
+        // Shards of concurrent tests may be busy, so only the least busy threads count.
         let used: Vec<u64> = shard_cpu_ticks().iter().filter_map(|(thread, t)| Some(t - before.get(thread)?)).collect();
         assert!(used.iter().filter(|ticks| **ticks <= 1).count() >= 2, "{driver:?}: {used:?} ticks");
     }
 }
 
-/// User and system time by thread, in ticks, of the threads that run shards in this process.
+/// Returns the user and system CPU time of each shard thread in this process, in clock ticks.
 fn shard_cpu_ticks() -> std::collections::BTreeMap<String, u64> {
     let threads = fs::read_dir("/proc/self/task").unwrap();
     let stats = threads.filter_map(|thread| fs::read_to_string(thread.unwrap().path().join("stat")).ok());
@@ -358,12 +358,12 @@ fn shard_cpu_ticks() -> std::collections::BTreeMap<String, u64> {
         .collect()
 }
 
-/// Run by hand: `cargo test --release -p millrace-engine -- --ignored --nocapture driver_figures`.
+/// Run manually: `cargo test --release -p millrace-engine -- --ignored --nocapture benchmark_drivers`.
 #[test]
-#[ignore = "measures, does not check"]
+#[ignore = "benchmark without assertions"]
 fn driver_figures() {
     const RUN: Duration = Duration::from_millis(400);
-    // The variants in turns, so that a busy moment of the machine does not fall on one of them only.
+    // Interleave the variants, so that a load spike does not affect only one of them.
     for (open, bytes) in [(1, 100), (4, 100), (16, 100), (64, 100), (256, 100), (1, 65_536), (4, 65_536), (16, 65_536)]
     {
         for round in 0..3 {

@@ -1,8 +1,11 @@
-//! Who owns a data directory: locks that nobody can unlink away, and who holds them.
+//! Exclusive locking of a data directory, and identification of the lock holder.
 //!
-//! There are three kinds. `millrace.lock` is the one that says who it is, and that every version takes. The directory itself
-//! is locked, since that file may be removed while somebody holds it. And the segments that are written are: a request that
-//! the kernel still carries out after its process was killed holds its file, and nothing else.
+//! There are three kinds of lock:
+//!
+//! - `millrace.lock` holds the owner's process ID. Every version locks it.
+//! - The directory itself is locked, because the lock file could be removed while it is held.
+//! - Segments that are being written are locked, because I/O that the kernel completes after its process was killed
+//!   keeps only its own file open.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -17,16 +20,16 @@ use rustix::io::Errno;
 use super::files::{FILE_MODE, LogDir, SUPERBLOCK, is_out_of_space};
 use super::report::StartError;
 
-/// The locks of a data directory. While this lives, no other process opens it.
+/// The locks of a data directory. No other process can open the directory until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Ownership {
-    /// None when only a look is taken and there is no such file.
+    /// The lock file. `None` if the directory is only inspected and has no lock file.
     file: Option<File>,
     _dir: File,
 }
 
 impl Ownership {
-    /// Takes a data directory for a server, or tells who has it.
+    /// Locks a data directory for a server. If it is in use, the error names the owner.
     pub(super) fn take(dir: &Path) -> Result<Self, StartError> {
         let path = dir.join(LOCK);
         let failed = |error| StartError::io("lock", &path)(error);
@@ -34,14 +37,14 @@ impl Ownership {
         options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
         let file = options.open(&path).map_err(failed)?;
         let owned = Self::lock(dir, Some(file))?;
-        // The number is for messages only. A file system without a free block has no room for it.
+        // The process ID is only informational, so ignore a full file system.
         match owned.file.as_ref().map_or(Ok(()), sign) {
             Err(error) if !is_out_of_space(&error) => Err(failed(error)),
             Ok(()) | Err(_) => Ok(owned),
         }
     }
 
-    /// Keeps servers out of a directory for as long as somebody looks into it. Changes nothing.
+    /// Locks a directory for inspection, which keeps servers out. Modifies nothing.
     pub(super) fn borrow(dir: &Path) -> Result<Self, StartError> {
         Self::lock(dir, File::open(dir.join(LOCK)).ok())
     }
@@ -59,27 +62,28 @@ impl Ownership {
                 Err(error) => return Err(StartError::io("lock", &dir.join(LOCK))(error)),
             }
         }
-        // Some file systems lock files only.
+        // Some file systems cannot lock directories.
         match lock_within(&directory, LOCK_TIME) {
             Ok(false) => Err(in_use(&directory)),
             Ok(true) | Err(_) => Ok(Self { file, _dir: directory }),
         }
     }
 
-    /// Says that its process has left nothing undone.
+    /// Records a clean shutdown by emptying the lock file.
     pub(super) fn leave(&self) -> io::Result<()> {
         self.file.as_ref().map_or(Ok(()), |file| file.set_len(0))
     }
 }
 
-/// Writes the number of this process over what is there: in place, since there may be no free block.
+/// Writes this process's ID to the lock file. Overwrites in place, because the file system may be full.
 fn sign(file: &File) -> io::Result<()> {
     let number = format!("{}\n", std::process::id());
     file.write_all_at(number.as_bytes(), 0)?;
     file.set_len(number.len() as u64)
 }
 
-/// Waits until no process has a segment of this log open for writing, and nothing that a killed one left with the kernel.
+/// Waits until no process has a segment of this log open for writing, and the kernel has finished the I/O of any killed
+/// process.
 pub(super) fn wait_for_writers(dir: &Path, log: &LogDir) -> Result<(), StartError> {
     let list = || StartError::io("list", log.path());
     let until = Instant::now() + WRITERS_TIME;
@@ -89,7 +93,7 @@ pub(super) fn wait_for_writers(dir: &Path, log: &LogDir) -> Result<(), StartErro
             continue;
         }
         let file = File::open(&path).map_err(StartError::io("open", &path))?;
-        // As for the directory: where there are no such locks, they keep nobody out.
+        // As for the directory, proceed if the file system does not support the lock.
         if let Ok(false) = lock_within(&file, until.saturating_duration_since(Instant::now())) {
             return Err(StartError::InUse { dir: dir.to_owned(), process: holder(&file) });
         }
@@ -97,7 +101,8 @@ pub(super) fn wait_for_writers(dir: &Path, log: &LogDir) -> Result<(), StartErro
     Ok(())
 }
 
-/// Whether the lock could be had in time. Whoever looks whether it is held holds it for a moment.
+/// Tries to lock `file` for up to `time`, and returns whether that succeeded. Retries are needed because a process that
+/// only checks the lock holds it briefly.
 fn lock_within(file: &File, time: Duration) -> io::Result<bool> {
     let until = Instant::now() + time;
     loop {
@@ -111,23 +116,24 @@ fn lock_within(file: &File, time: Duration) -> io::Result<bool> {
     }
 }
 
-/// Who uses a data directory.
+/// The process that uses a data directory, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectoryUser {
-    /// The process with this number.
+    /// The process with this ID.
     Process(u32),
-    /// A process that this one cannot see.
+    /// A process that is not visible to this one, for example in another PID namespace.
     Unseen,
-    /// Nobody; the last one ended cleanly, or there was none.
+    /// No process. The last owner shut down cleanly, or there was none.
     Nobody,
-    /// Nobody; the process with this number was the last one, and did not say that it ended cleanly.
+    /// No process. The last owner had this ID and did not shut down cleanly.
     NobodyAfter(u32),
 }
 
-/// Tells who uses a data directory.
+/// Returns the process that uses a data directory.
 ///
 /// # Errors
-/// When it is none, or its locks cannot be looked at.
+///
+/// If `dir` is not a data directory, or its locks cannot be checked.
 pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
     fs::metadata(dir.join(SUPERBLOCK))?;
     let number = number(&dir.join(LOCK));
@@ -145,10 +151,11 @@ pub fn directory_user(dir: &Path) -> io::Result<DirectoryUser> {
     Ok(number.map_or(DirectoryUser::Nobody, DirectoryUser::NobodyAfter))
 }
 
-/// Whether a process holds the locks of a data directory: of this one, or of any.
+/// Returns whether `process` holds the locks of the data directory `dir`, or of any data directory if `dir` is `None`.
 ///
 /// # Errors
-/// When the process is not there, or not ours to look at.
+///
+/// If the process does not exist, or permission to inspect it is denied.
 pub fn is_owner(process: u32, dir: Option<&Path>) -> io::Result<bool> {
     let identity = |path: PathBuf| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let wanted = dir.map(|dir| [identity(dir.join(LOCK)), identity(dir.to_owned())]);
@@ -170,7 +177,7 @@ pub fn is_owner(process: u32, dir: Option<&Path>) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The process that holds the exclusive lock of a file, if the kernel shows it.
+/// Returns the process that holds the lock on `file`, if `/proc/locks` shows it.
 fn holder(file: &File) -> Option<u32> {
     let file = file.metadata().ok()?;
     let (major, minor) = (rustix::fs::major(file.dev()), rustix::fs::minor(file.dev()));
@@ -178,7 +185,7 @@ fn holder(file: &File) -> Option<u32> {
     holder_in(&fs::read_to_string("/proc/locks").ok()?, &place)
 }
 
-/// `1: FLOCK  ADVISORY  WRITE 4242 fd:01:131074 0 EOF`
+/// Finds the lock holder in `/proc/locks`, whose lines look like `1: FLOCK  ADVISORY  WRITE 4242 fd:01:131074 0 EOF`.
 fn holder_in(locks: &str, place: &str) -> Option<u32> {
     locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -187,7 +194,7 @@ fn holder_in(locks: &str, place: &str) -> Option<u32> {
     })
 }
 
-/// The number in a lock file.
+/// Reads the process ID from a lock file.
 fn number(path: &Path) -> Option<u32> {
     let mut text = String::new();
     File::open(path).ok()?.read_to_string(&mut text).ok()?;
@@ -195,9 +202,9 @@ fn number(path: &Path) -> Option<u32> {
 }
 
 pub(super) const LOCK: &str = "millrace.lock";
-/// A lock that is held for longer than that is held for good.
+/// A lock that is held for longer than this belongs to a running owner.
 const LOCK_TIME: Duration = Duration::from_millis(200);
-/// What a killed process left with a slow device gets this long.
+/// Maximum wait for a slow device to finish the I/O of a killed process.
 const WRITERS_TIME: Duration = Duration::from_secs(10);
 const LOCK_LOOK: Duration = Duration::from_millis(10);
 

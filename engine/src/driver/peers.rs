@@ -1,8 +1,9 @@
-//! Queues between the shards of this node and the fronts, which have the links to other nodes.
+//! The queues between this node's shards and the workers that own the peer connections.
 //!
-//! * What a shard says to another node goes to the front that hosts it. Full, or too much of it: it is lost, and said again by whoever
-//!   waits for an answer.
-//! * What another node says goes to the shard that has the group. Full: the link waits, and so does the other node.
+//! - Outgoing messages go to the shard's worker. If the queue is full, by count or by bytes, the message is dropped. A
+//!   sender that expects a response retries.
+//! - Incoming messages go to the shard that holds the group. If the queue is full, the connection waits, which applies
+//!   backpressure to the peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,7 +17,7 @@ use super::snapshot_events::SnapshotEvents;
 use crate::event::{GroupMessage, Mail};
 use crate::shard::ReplicationShown;
 
-/// Who leads each group, as this node has heard.
+/// This node's view of the leader of each group.
 #[derive(Debug)]
 pub struct Leaders {
     me: ReplicaId,
@@ -27,10 +28,11 @@ pub struct Leaders {
     pub snapshot_events: SnapshotEvents,
 }
 
-/// They may be of different leaders for a moment. Then nobody takes what is sent in that term.
+/// The leader and term of one group. The two fields may briefly be inconsistent, in which case the recipient rejects a
+/// request sent with that term.
 #[derive(Debug, Default)]
 struct Lead {
-    /// 0: nobody.
+    /// The leader's replica ID, or 0 if no leader is known.
     leader: AtomicU64,
     term: AtomicU64,
 }
@@ -48,26 +50,26 @@ impl Leaders {
         }
     }
 
-    /// The node that leads a group, when it is another one.
+    /// Returns the leader of `group` if it is another node.
     #[must_use]
     pub fn elsewhere(&self, group: GroupId) -> Option<ReplicaId> {
         self.of(group).filter(|leader| *leader != self.me)
     }
 
-    /// The node that leads a group.
+    /// Returns the leader of `group`, if it is known.
     #[must_use]
     pub fn of(&self, group: GroupId) -> Option<ReplicaId> {
         let leader = self.lead(group)?.leader.load(Ordering::Acquire);
         Some(ReplicaId(leader)).filter(|leader| leader.0 != 0)
     }
 
-    /// The term in which it does.
+    /// Returns the term of the leader of `group`.
     #[must_use]
     pub fn term(&self, group: GroupId) -> u64 {
         self.lead(group).map_or(0, |lead| lead.term.load(Ordering::Acquire))
     }
 
-    /// The same, if that is this node.
+    /// Returns the term of `group` if this node is its leader.
     pub(super) fn term_here(&self, group: GroupId) -> Option<u64> {
         (self.of(group) == Some(self.me)).then(|| self.term(group))
     }
@@ -76,12 +78,12 @@ impl Leaders {
         self.by_group.get(&self.routes.host_of(group))
     }
 
-    /// All groups, in order.
+    /// Returns all groups in order.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.by_group.keys().copied()
     }
 
-    /// What each shard here has shown last.
+    /// Returns the replication status that each local shard published last.
     #[must_use]
     pub fn shown(&self) -> Vec<ReplicationShown> {
         self.shown.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
@@ -99,31 +101,31 @@ impl Leaders {
     }
 }
 
-/// What goes out, of a node that has peers.
+/// The outgoing peer queues of a node in a cluster.
 #[derive(Debug)]
 pub(super) struct PeerLanes {
     pub(super) leaders: Arc<Leaders>,
     others: Vec<ReplicaId>,
-    /// By front.
+    /// One queue per worker.
     out: Vec<Bounded<(ReplicaId, Mail)>>,
 }
 
 impl PeerLanes {
-    /// `None` for a node that has none.
+    /// Returns the queues, or `None` on a single node.
     pub(super) fn new(voters: &Voters, routes: &Routes, fronts_count: u16) -> Option<Self> {
         let others = voters.all.iter().copied().filter(|id| *id != voters.me).collect();
         let out = (0..fronts_count).map(|_| Bounded::new()).collect();
         (!voters.is_sole()).then(|| Self { leaders: Arc::new(Leaders::new(voters.me, routes)), others, out })
     }
 
-    /// Gives a front something for another node.
+    /// Queues a message that `worker` sends to the peer `to`.
     pub(super) fn post(&self, front: usize, to: ReplicaId, mail: Mail) {
         let bytes = mail.frames_bytes();
-        // Lost, as on a network.
+        // If the queue is full, drop the message as a network would.
         let _ = self.out[front].push(bytes, (to, mail));
     }
 
-    /// Gives a front something for all other nodes.
+    /// Queues a message that `worker` sends to all peers.
     pub(super) fn post_all(&self, front: usize, group: GroupId, message: &GroupMessage) {
         self.others.iter().for_each(|to| self.post(front, *to, Mail::Group(group, message.clone())));
     }
@@ -137,10 +139,10 @@ impl PeerLanes {
     }
 }
 
-/// What other nodes have said, for one shard.
+/// A shard's queue of messages from peers.
 pub(super) type Heard = Bounded<(ReplicaId, Mail)>;
 
-/// A queue that is full after so many, or so many bytes.
+/// A queue that is bounded by both item count and bytes.
 #[derive(Debug)]
 pub(super) struct Bounded<T> {
     queue: ArrayQueue<(usize, T)>,
@@ -152,7 +154,7 @@ impl<T> Bounded<T> {
         Self { queue: ArrayQueue::new(MAIL_MAX), bytes: AtomicUsize::new(0) }
     }
 
-    /// Gives it back when there is no room. One of any size fits when there is nothing else.
+    /// Pushes an item, or returns it if the queue is full. An empty queue accepts an item of any size.
     pub(super) fn push(&self, bytes: usize, item: T) -> Result<(), T> {
         let before = self.bytes.fetch_add(bytes, Ordering::AcqRel);
         let refused = if before > 0 && before + bytes > MAIL_BYTES_MAX {
@@ -181,9 +183,9 @@ impl<T> Bounded<T> {
     }
 }
 
-/// Messages that wait in one queue.
+/// Maximum number of messages in one queue.
 const MAIL_MAX: usize = 1024;
-/// Bytes of frames in them.
+/// Maximum bytes of frames in one queue.
 const MAIL_BYTES_MAX: usize = 32 << 20;
 
 #[cfg(test)]

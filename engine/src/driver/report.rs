@@ -1,4 +1,5 @@
-//! What is in force, for the lines that the process prints at start, and why a node could not start.
+//! The startup report, which shows the effective configuration and the result of recovery, and the errors that prevent
+//! startup.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,86 +11,86 @@ use model::placement::Placement;
 use super::device::{DeviceProbe, DurabilityOp};
 use crate::shard::{Recovered, RecoveryError};
 
-/// What runs the shards.
+/// The driver that runs the shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DriverKind {
-    /// Shards on their fronts' threads.
+    /// Shards run on worker threads.
     Inline,
-    /// A glommio executor and an io_uring of its own per shard.
+    /// Each shard has its own glommio executor and io_uring.
     Glommio,
-    /// Plain threads that block in system calls.
+    /// Each shard has its own thread and uses blocking system calls.
     Threads,
 }
 
 impl fmt::Display for DriverKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Inline => "inline (shards on their fronts' threads)",
-            Self::Glommio => "glommio (io_uring)",
-            Self::Threads => "threads (no io_uring)",
+            Self::Inline => "inline (shards run on worker threads)",
+            Self::Glommio => "glommio (one thread per shard, io_uring)",
+            Self::Threads => "threads (one thread per shard, blocking I/O)",
         })
     }
 }
 
-/// What a node may use, in bytes; the sum over its shards.
+/// The memory limits of a node in bytes, summed over its shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MemoryBudget {
-    /// Recent extents for readers.
+    /// The cache of recent extents.
     pub cache_bytes: u64,
-    /// Indexes of the logs.
+    /// The in-memory log indexes.
     pub index_bytes: u64,
-    /// Batches that are not yet durable.
+    /// Write buffers for batches that are not yet durable.
     pub pending_bytes: u64,
-    /// Queues between fronts and shards, and what a shard remembers of appends that other nodes were asked for.
+    /// The queues between workers and shards, and the records of appends that other nodes have forwarded.
     pub queue_bytes: u64,
 }
 
 impl MemoryBudget {
-    /// All of it.
+    /// Returns the sum of all parts.
     #[must_use]
     pub const fn total_bytes(&self) -> u64 {
         self.cache_bytes + self.index_bytes + self.pending_bytes + self.queue_bytes
     }
 }
 
-/// What is in force since the start.
+/// The effective configuration of a node, and the result of its recovery.
 #[derive(Debug, Clone)]
 pub struct NodeReport {
-    /// Which driver.
+    /// The driver in use.
     pub driver: DriverKind,
-    /// Why that one, in one line.
+    /// One line that explains the choice of the driver or its I/O backend.
     pub driver_reason: String,
-    /// How an extent becomes durable.
+    /// The method by which extents are made durable.
     pub durability: DurabilityOp,
-    /// What the probe of the device measured and read.
+    /// The result of the device probe.
     pub device: DeviceProbe,
     /// The data directory.
     pub dir: PathBuf,
-    /// Its identity.
+    /// The ID of the data directory.
     pub directory_id: u128,
-    /// How streams are spread.
+    /// The numbers of groups and shards.
     pub placement: Placement,
-    /// Size of a segment file.
+    /// Size of a segment file in bytes.
     pub segment_bytes: u64,
-    /// Segments that a shard's log may have.
+    /// Maximum number of segments in each shard's log.
     pub segments_max: u64,
-    /// What recovery found, by shard.
+    /// The result of recovery for each shard.
     pub recovered: Vec<Recovered>,
-    /// How long that took, all shards at the same time.
+    /// Duration of recovery, which runs for all shards in parallel.
     pub recovery_took: Duration,
-    /// What may be used.
+    /// The memory limits.
     pub memory: MemoryBudget,
 }
 
 impl fmt::Display for NodeReport {
-    /// A few lines for the start of the process.
+    /// Formats the lines that the server prints at startup.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mib = |bytes: u64| bytes >> 20;
-        writeln!(f, "driver {}: {}", self.driver, self.driver_reason)?;
-        writeln!(f, "durability {}: {}", self.durability, self.device)?;
+        writeln!(f, "driver: {}; {}", self.driver, self.driver_reason)?;
+        writeln!(f, "durability: {} ({})", self.durability, self.device)?;
         writeln!(
             f,
-            "data directory {}: {}, {}, {} of {} MiB per shard at most",
+            "data directory: {} ({}, {}, up to {} of {} MiB per shard)",
             self.dir.display(),
             count(self.placement.shards_count.into(), "shard"),
             count(self.placement.groups_count.into(), "group"),
@@ -99,22 +100,22 @@ impl fmt::Display for NodeReport {
         for (shard, recovered) in self.recovered.iter().enumerate() {
             writeln!(
                 f,
-                "shard {shard}: {}, {} replayed ({} KiB), {} cut off",
+                "shard {shard}: recovered {}, replayed {} ({} KiB), discarded {}",
                 count(recovered.streams_count, "stream"),
                 count(recovered.extents_count, "extent"),
                 recovered.replayed_bytes >> 10,
                 count(recovered.torn_count, "torn extent"),
             )?;
             if let Some(what) = &recovered.damaged_copy {
-                writeln!(f, "notice: {what}")?;
+                writeln!(f, "warning: {what}")?;
             }
             if let Some(lost) = &recovered.lost {
-                writeln!(f, "DATA LOST, as --accept-data-loss allows: {lost}")?;
+                writeln!(f, "DATA LOST (allowed by --accept-data-loss): {lost}")?;
             }
         }
         write!(
             f,
-            "memory at most {} MiB: cache {}, index {}, pending {}, queues {}",
+            "shard memory limit: {} MiB (cache {} MiB, index {} MiB, write buffers {} MiB, queues {} MiB)",
             mib(self.memory.total_bytes()),
             mib(self.memory.cache_bytes),
             mib(self.memory.index_bytes),
@@ -124,70 +125,70 @@ impl fmt::Display for NodeReport {
     }
 }
 
-/// So many, in words: `1 shard`, `2 shards`.
+/// Formats a count with a singular or plural noun, such as `1 shard` or `2 shards`.
 #[must_use]
 pub fn count(n: u64, what: &str) -> String {
     format!("{n} {what}{}", if n == 1 { "" } else { "s" })
 }
 
-/// Why a node does not start. Says what the operator can do.
+/// The reason why a node cannot start. The message includes advice for the operator.
 #[derive(Debug)]
 pub enum StartError {
-    /// The settings make no sense.
+    /// The settings are invalid.
     Settings(String),
-    /// Another process has the data directory.
+    /// Another process has locked the data directory.
     InUse {
         /// The data directory.
         dir: PathBuf,
-        /// Its owner, when it said.
+        /// The ID of that process, if it is known.
         process: Option<u32>,
     },
-    /// The data directory was made by other settings, or is not one.
+    /// The directory was created with incompatible settings, or cannot be used for this purpose.
     Directory {
         /// The data directory.
         dir: PathBuf,
-        /// What does not fit.
+        /// A description of the mismatch.
         reason: String,
     },
-    /// A later version wrote the data directory, in a format that this one does not know.
+    /// A newer version wrote the data directory in a format that this version does not support.
     Later {
         /// The data directory.
         dir: PathBuf,
-        /// Which format, and which version reads it.
+        /// The format, and the version that supports it.
         reason: String,
     },
-    /// Something that was durable is missing, or is not whole.
+    /// A file that was durable is missing or corrupt.
     Damaged {
-        /// The data directory, or a part of it.
+        /// The data directory, or the affected subdirectory.
         dir: PathBuf,
-        /// What, and the way out.
+        /// The problem and its remedy.
         reason: String,
     },
-    /// The system refused something.
+    /// A system call failed.
     Io {
-        /// What was tried.
+        /// The operation as a verb phrase, which is displayed between "cannot" and the path.
         what: String,
-        /// The file.
+        /// The affected file or directory.
         path: PathBuf,
-        /// The answer.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The disk does not give back a part of the log that a start has to read.
+    /// The disk cannot read a part of the log that recovery needs.
     Unreadable {
-        /// The file.
+        /// The affected file.
         path: PathBuf,
-        /// From where on, in bytes.
+        /// Offset of the first unreadable byte.
         offset: u64,
-        /// The answer.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The driver that was asked for does not run here.
+    /// The selected driver is not available on this system.
     Driver(String),
-    /// What was durable is damaged. The error names the shard.
+    /// Recovery found corruption in durable data. The message names the shard.
     Recovery {
-        /// Whose log.
+        /// The affected shard.
         shard: ShardId,
-        /// What is damaged, and the way out.
+        /// The corruption and its remedy.
         error: RecoveryError,
     },
 }
@@ -205,12 +206,13 @@ impl fmt::Display for StartError {
             Self::Directory { dir, reason } | Self::Later { dir, reason } | Self::Damaged { dir, reason } => {
                 write!(f, "data directory {}: {reason}", dir.display())
             }
-            Self::Io { what, path, source } => write!(f, "{what} {}: {source}", path.display()),
+            Self::Io { what, path, source } => write!(f, "cannot {what} {}: {source}", path.display()),
             Self::Unreadable { path, offset, source } => write!(
                 f,
-                "the disk does not give back {} at offset {offset}: {source}. Nothing was changed. Look at the kernel's log \
-                 and the disk. Restore this data directory from a copy; or copy it to a sound disk with a tool that puts \
-                 zeros for what cannot be read (ddrescue, dd conv=noerror,sync), and start on that",
+                "cannot read {} at offset {offset}: {source}. The disk may be failing: check the kernel log. \
+                 Nothing was modified. Restore the data directory from a backup, or copy it to a healthy disk \
+                 with a tool that replaces unreadable sectors with zeros (ddrescue, or dd conv=noerror,sync) \
+                 and start from the copy",
                 path.display()
             ),
             Self::Driver(reason) => f.write_str(reason),
@@ -235,7 +237,7 @@ impl std::error::Error for StartError {
 }
 
 impl StartError {
-    /// For `map_err`.
+    /// Returns a function for `map_err` that wraps an error in [`StartError::Io`].
     pub(super) fn io(what: &str, path: &std::path::Path) -> impl FnOnce(std::io::Error) -> Self {
         let (what, path) = (what.to_owned(), path.to_owned());
         move |source| Self::Io { what, path, source }

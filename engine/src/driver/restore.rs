@@ -1,4 +1,4 @@
-//! Makes a data directory, or the log of a storage class, out of what the tier has.
+//! Restore of a data directory, or of a storage class's log, from the tier.
 
 use std::fs;
 use std::io;
@@ -15,11 +15,12 @@ use super::journal::FileChange;
 use super::report::StartError;
 use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
 
-/// Makes the directory of `config`, with as many groups as these are beside that of basins and tokens. Each stream leaves out `skipped` numbers behind
-/// those that it had. Returns the streams in it.
+/// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups. Each stream
+/// skips `skipped` sequence numbers after its last restored record. Returns the restored streams.
 ///
 /// # Errors
-/// When something is there already, or a catalog is damaged.
+///
+/// If the directory already contains a log, or a catalog is corrupt.
 pub fn restore_directory(
     config: &NodeConfig,
     groups: Vec<TieredGroup>,
@@ -29,18 +30,19 @@ pub fn restore_directory(
     let refused = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
     check_has_no_log(&directory.dir)?;
     let recorded = directory.recorded;
-    // A start that was refused may have left it, for another number of cores.
+    // A failed start may have left a directory that was sized for a different number of cores.
     let (here, there) = (recorded.placement.groups_count as usize, groups.len() - 1);
     if here != there {
         return Err(refused(format!(
-            "was made for {here} groups, and the tier has {there}: name a directory that is not there yet"
+            "it was created with {here} groups, but the tier has {there}. Restore into a path that does not \
+             exist yet"
         )));
     }
     let noted = noted_basins(&groups).map_err(refused)?;
     let routes = Routes::of_one_node(recorded.placement);
     let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
     for group in groups {
-        let shard = routes.shard(group.id).ok_or_else(|| refused(format!("has no group {}", group.id.0)))?;
+        let shard = routes.shard(group.id).ok_or_else(|| refused(format!("it has no group {}, which the tier contains", group.id.0)))?;
         by_shard[usize::from(shard.0)].push(group);
     }
     let mut streams = Vec::new();
@@ -48,17 +50,19 @@ pub fn restore_directory(
         let config = config.shard(shard, routes.clone(), &recorded, u64::MAX);
         let (files, restored) = restore(&config, groups, &noted, skipped).map_err(refused)?;
         let log = directory.log_dir(shard);
-        write_log(&log, &files, recorded.segment_bytes).map_err(StartError::io("write", log.path()))?;
+        write_log(&log, &files, recorded.segment_bytes).map_err(StartError::io("write the restored log to", log.path()))?;
         streams.extend(restored);
     }
-    directory.leave().map_err(StartError::io("use", &directory.dir))?;
+    directory.leave().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok(streams)
 }
 
-/// Makes the log of a storage class in `dir`, of what the tier has of its group. Returns what its new journal has to be told, and its streams.
+/// Creates the log of a storage class in `dir` from its group's data in the tier. Returns the changes to commit to the
+/// new journal, and the restored streams.
 ///
 /// # Errors
-/// When a catalog is damaged, or the directory cannot be written.
+///
+/// If a catalog is corrupt, or the directory cannot be written.
 pub fn restore_class(
     group: TieredGroup,
     dir: &Path,
@@ -67,7 +71,7 @@ pub fn restore_class(
     let (log, config) = (LogDir::at(dir.to_owned()), NodeConfig::new(dir.to_owned()).class(group.id));
     let (files, streams) = restore(&config, vec![group], &[], skipped)?;
     let written = make_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
-    written.map_err(|error| format!("{}: {error}", dir.display()))?;
+    written.map_err(|error| format!("cannot write the restored log to {}: {error}", dir.display()))?;
     let whole =
         files.table.iter().map(|(id, _)| log.table(*id)).chain([log.tables(), log.checkpoint(CheckpointCopy::First)]);
     let mut changes: Vec<_> = whole.map(FileChange::Put).collect();
@@ -79,7 +83,7 @@ pub fn restore_class(
     Ok((changes, streams))
 }
 
-/// Writes the files of a log; the checkpoint last, without which there is none.
+/// Writes the files of a log. The checkpoint is written last, because the log is not valid without it.
 fn write_log(log: &LogDir, files: &RestoredLog, segment_bytes: u64) -> io::Result<()> {
     for (segment, begins) in &files.segments {
         let file = make_file(&log.segment(*segment))?;

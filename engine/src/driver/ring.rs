@@ -1,8 +1,10 @@
-//! The log's own io_uring: linked write and fdatasync, and reads, many at a time.
+//! Log I/O on a dedicated io_uring: writes with a linked `fdatasync`, and concurrent reads.
 //!
-//! glommio's files know neither linked requests nor a depth of our choosing. The ring signals the shard's doorbell, so
-//! that the executor waits on one descriptor for everything. Buffers are not registered: an extent is memory of the
-//! shard's choosing, so it would have to be copied first. Whether that pays was not measured.
+//! glommio's file API supports neither linked requests nor a configurable queue depth. The ring signals the shard's
+//! doorbell, so that the executor waits on a single descriptor.
+//!
+//! Buffers are not registered, because the shard allocates its own extents and they would have to be copied first.
+//! Whether registration would pay off has not been measured.
 #![allow(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -22,15 +24,15 @@ use super::transfer::{Completion, Device, ExtentWrite, LogRead, short};
 use crate::event::Event;
 use crate::log::writer::IN_FLIGHT_MAX;
 
-/// A ring and what is under way on it.
+/// An io_uring and its in-flight operations.
 ///
-/// Invariant: memory and file of every request that the kernel may still touch are held by its slot.
+/// Invariant: a slot owns the buffer and file of every request that the kernel may still access.
 pub(super) struct LogRing {
     ring: IoUring,
     durability: DurabilityOp,
     slots: Vec<Option<Work>>,
     free: Vec<usize>,
-    /// Reads that found no room: see [`Device::read`].
+    /// Reads that exceed [`READS_MAX`]. See [`Device::read`].
     waiting: VecDeque<LogRead>,
     reads_count: usize,
     writes_count: usize,
@@ -44,20 +46,20 @@ impl std::fmt::Debug for LogRing {
     }
 }
 
-/// What a slot is busy with.
+/// The operation that occupies a slot.
 enum Work {
     Write {
         write: ExtentWrite,
-        /// Completions that are still to come: of the write, and of the sync linked behind it.
+        /// Number of outstanding completions: one for the write, and one for its linked sync.
         parts_left: u8,
-        /// The first thing that went wrong.
+        /// The first error.
         failure: Option<String>,
     },
     Read(LogRead),
 }
 
 impl LogRing {
-    /// A ring that makes `doorbell` readable whenever something ends.
+    /// Creates a ring that signals `doorbell` on every completion.
     pub(super) fn new(doorbell: BorrowedFd<'_>, durability: DurabilityOp) -> io::Result<Self> {
         let ring = IoUring::new(ENTRIES)?;
         ring.submitter().register_eventfd(doorbell.as_raw_fd())?;
@@ -74,17 +76,17 @@ impl LogRing {
         })
     }
 
-    /// Tries whether a ring can be made here.
+    /// Checks that io_uring is available.
     pub(super) fn probe() -> io::Result<()> {
         let doorbell = Doorbell::new()?;
         Self::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).map(drop)
     }
 
     fn start_read(&mut self, mut read: LogRead) {
-        let slot = self.free.pop().expect("reads leave room for the writes");
+        let slot = self.free.pop().expect("the read limit leaves slots for all writes");
         let file = Fd(read.file.file.as_raw_fd());
         let (offset, memory) = read.part();
-        let len = u32::try_from(memory.len()).expect("a read's length was 32 bits");
+        let len = u32::try_from(memory.len()).expect("a read's length fits in 32 bits");
         let entry = opcode::Read::new(file, memory.as_mut_ptr(), len)
             .offset(offset)
             .build()
@@ -94,22 +96,22 @@ impl LogRing {
         self.push(&entry);
     }
 
-    /// Queues a request whose memory and file are held by a slot.
+    /// Queues a request whose buffer and file are owned by a slot.
     fn push(&mut self, entry: &Entry) {
-        // SAFETY: `entry` was built from a file and memory that `self.slots` owns by now. A slot is emptied only when the
-        // kernel has reported the end of all its requests, and `drop` waits for those or leaks the slots. Moving the owner
-        // into the slot does not move the bytes: they live on the heap.
+        // SAFETY: `self.slots` already owns the file and buffer that `entry` refers to. A slot is emptied only after
+        // the kernel has completed all of its requests, and `drop` either waits for them or leaks the slots. Moving the
+        // owner into the slot does not move the bytes, which are on the heap.
         let pushed = unsafe { self.ring.submission().push(entry) };
-        assert!(pushed.is_ok(), "the queue has room for two requests of every slot");
+        assert!(pushed.is_ok(), "the submission queue holds two requests per slot");
     }
 
-    /// Takes a completion to its slot; hands over the work's end when it was the last part.
+    /// Applies a completion queue entry to its slot. Returns the operation's result if this was its last entry.
     fn end(&mut self, entry: &io_uring::cqueue::Entry) -> Option<Completion> {
         let (slot, part) = untag(entry.user_data());
         let result = outcome(entry.result());
         #[cfg(feature = "faults")]
         let result = faults::ended(point(&self.slots, entry), result);
-        match self.slots[slot].as_mut().expect("a completion belongs to work under way") {
+        match self.slots[slot].as_mut().expect("a completion belongs to an in-flight operation") {
             Work::Write { write, parts_left, failure } => {
                 let error = match (part, result) {
                     (Part::Transfer, Ok(written)) if written == write.bytes.len() => None,
@@ -117,7 +119,7 @@ impl LogRing {
                     (Part::Sync, Ok(_)) => None,
                     (Part::Transfer | Part::Sync, Err(error)) => Some(error),
                 };
-                // The failure of the write breaks the link; the sync then reports only that it was cancelled.
+                // A failed write cancels the linked sync, so keep only the first error.
                 if let (Some(error), None) = (error, &failure) {
                     let what = if part == Part::Sync { "sync" } else { "write" };
                     *failure = Some(write.failed(what, &error));
@@ -132,7 +134,7 @@ impl LogRing {
         self.free.push(slot);
         self.writes_count -= 1;
         let Some(Work::Write { write, failure, .. }) = self.slots[slot].take() else {
-            unreachable!("it was one above")
+            unreachable!("the slot holds a write")
         };
         Some(failure.map_or(Completion::Event(Event::ExtentDurable { lsn: write.lsn }), Completion::Fatal))
     }
@@ -140,7 +142,7 @@ impl LogRing {
     fn end_read(&mut self, slot: usize, result: io::Result<usize>) -> Option<Completion> {
         self.free.push(slot);
         self.reads_count -= 1;
-        let Some(Work::Read(read)) = self.slots[slot].take() else { unreachable!("the caller saw a read") };
+        let Some(Work::Read(read)) = self.slots[slot].take() else { unreachable!("the slot holds a read") };
         match read.part_ended(result) {
             ControlFlow::Continue(rest) => {
                 self.start_read(rest);
@@ -150,7 +152,7 @@ impl LogRing {
         }
     }
 
-    /// The next thing that ended.
+    /// Returns the next completion queue entry.
     fn next(&mut self) -> Option<io_uring::cqueue::Entry> {
         #[cfg(feature = "faults")]
         return self.held.next(&mut self.ring, |entry| point(&self.slots, entry));
@@ -172,8 +174,8 @@ impl LogRing {
 
 impl Device for LogRing {
     fn write(&mut self, write: ExtentWrite) {
-        assert!(self.writes_count < IN_FLIGHT_MAX, "the shard keeps to its own bound");
-        let slot = self.free.pop().expect("reads leave room for the writes");
+        assert!(self.writes_count < IN_FLIGHT_MAX, "the shard limits its in-flight writes");
+        let slot = self.free.pop().expect("the read limit leaves slots for all writes");
         let file = Fd(write.file.file.as_raw_fd());
         let len = u32::try_from(write.bytes.len()).expect("an extent is smaller than a segment");
         let transfer = opcode::Write::new(file, write.bytes.as_ptr(), len)
@@ -203,8 +205,8 @@ impl Device for LogRing {
 
     fn submit(&mut self) {
         if let Err(error) = self.submit_all() {
-            // What was queued may or may not run: as bad as a failed write.
-            super::guard::stop_on_device_failure(&format!("io_uring takes no requests: {error}"));
+            // The queued requests may or may not run, which is as serious as a failed write.
+            super::guard::stop_on_device_failure(&format!("cannot submit requests to io_uring: {error}"));
         }
     }
 
@@ -233,7 +235,7 @@ impl Device for LogRing {
 }
 
 impl Drop for LogRing {
-    /// The kernel may still read from or write to memory of ours: waits until it does not.
+    /// Waits for all in-flight operations, because the kernel may still access their buffers.
     fn drop(&mut self) {
         self.waiting.clear();
         #[cfg(feature = "faults")]
@@ -244,7 +246,7 @@ impl Drop for LogRing {
             if let Err(error) = self.ring.submit_and_wait(1)
                 && !is_passing(&error)
             {
-                tracing::warn!(%error, "io_uring does not answer; what was under way is leaked");
+                tracing::warn!(%error, "cannot wait for io_uring completions; leaking the buffers of in-flight I/O");
                 std::mem::forget(std::mem::take(&mut self.slots));
                 return;
             }
@@ -255,7 +257,7 @@ impl Drop for LogRing {
     }
 }
 
-/// Which request of a slot.
+/// Identifies one of the two requests of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Transfer,
@@ -267,11 +269,11 @@ const fn tag(slot: usize, part: Part) -> u64 {
 }
 
 fn untag(tag: u64) -> (usize, Part) {
-    let slot = usize::try_from(tag >> 1).expect("a slot of ours");
+    let slot = usize::try_from(tag >> 1).expect("the tag holds a slot index");
     (slot, if tag & 1 == 1 { Part::Sync } else { Part::Transfer })
 }
 
-/// What a completion belongs to.
+/// Returns the fault point of a completion.
 #[cfg(feature = "faults")]
 fn point(slots: &[Option<Work>], entry: &io_uring::cqueue::Entry) -> Point {
     let (slot, part) = untag(entry.user_data());
@@ -282,21 +284,22 @@ fn point(slots: &[Option<Work>], entry: &io_uring::cqueue::Entry) -> Point {
     }
 }
 
-/// A completion's result: a count, or an errno below zero.
+/// Converts a completion's result, which is a byte count or a negated errno.
 fn outcome(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }
 
-/// Whether the same call may succeed in a moment: a signal came, or the kernel is short of memory or behind with completions.
+/// Returns whether an error is transient: the call was interrupted, or the kernel is short of memory or has a
+/// completion backlog.
 fn is_passing(error: &io::Error) -> bool {
     use rustix::io::Errno;
     [Errno::INTR, Errno::AGAIN, Errno::BUSY].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Reads under way; more wait.
+/// Maximum number of in-flight reads. Further reads are queued.
 const READS_MAX: usize = 32;
 const SLOTS_COUNT: usize = IN_FLIGHT_MAX + READS_MAX;
-/// Two requests per slot; the completion queue is twice as long again and cannot overflow.
+/// Two requests per slot. The completion queue is twice as large and cannot overflow.
 const ENTRIES: u32 = 128;
 const _: () = assert!(2 * SLOTS_COUNT <= ENTRIES as usize, "all slots fit the queue at once");
 /// From `linux/fs.h`.
@@ -334,7 +337,7 @@ mod tests {
         Bytes::from_owner(memory)
     }
 
-    /// Waits for `count` ends, by the doorbell alone.
+    /// Waits for `count` completions, using only the doorbell.
     fn wait(ring: &mut LogRing, doorbell: &Doorbell, count: usize) -> Vec<Completion> {
         let mut ended = Vec::new();
         ring.submit();
@@ -368,7 +371,7 @@ mod tests {
                 .collect();
             durable.sort();
             assert_eq!(durable, (0..8).map(|n| Lsn(n * 8192)).collect::<Vec<_>>());
-            // More reads than run at once.
+            // More reads than can be in flight at once.
             for n in 0..100 {
                 ring.read(LogRead::new(LogReadId(n), Arc::clone(&file), n % 8 * 8192, 8192));
             }
@@ -390,11 +393,11 @@ mod tests {
         let mut ring = LogRing::new(doorbell.as_fd(), DurabilityOp::WriteThenSync).unwrap();
         for (offset, expected) in [(8192, Some(&stored[8192..][..600 << 10])), (500 << 10, None)] {
             let read = || LogRead::new(LogReadId(1), Arc::clone(&file), offset, 600 << 10).in_parts();
-            assert!(read().part().1.len() < 300 << 10, "there are three");
+            assert!(read().part().1.len() < 300 << 10, "the read has three parts");
             ring.read(read());
             for end in wait(&mut ring, &doorbell, 1).into_iter().chain([read().perform()]) {
                 let Completion::Event(Event::LogRead { result, .. }) = end else { panic!("{end:?}") };
-                assert!(result.ok().as_deref() == expected, "from {offset} on");
+                assert!(result.ok().as_deref() == expected, "at offset {offset}");
             }
             assert_eq!(ring.in_flight(), 0);
         }

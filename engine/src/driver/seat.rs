@@ -1,4 +1,4 @@
-//! What the threads of a node share, where one shard sits among them, and what it starts with.
+//! The state that a node's threads share, and each shard's view of it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +17,7 @@ use super::tier::TierDesk;
 use super::tokens::TokenDirectory;
 use crate::shard::{ShardConfig, ShardStats};
 
-/// Shared by all threads of a node.
+/// State shared by all threads of a node.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) clock: Clock,
@@ -28,23 +28,23 @@ pub(super) struct Shared {
     pub(super) routes: Routes,
     pub(super) basins: Arc<BasinDirectory>,
     pub(super) tokens: Arc<TokenDirectory>,
-    /// By shard.
+    /// The inbox of each shard.
     pub(super) inboxes: Arc<[Arc<Inbox>]>,
-    /// Where there are other nodes.
+    /// The outgoing peer queues, or `None` on a single node.
     pub(super) peers: Option<Arc<PeerLanes>>,
-    /// Whoever has the tier, if there is one.
+    /// Handle to the tier, if one is configured.
     pub(super) tier: Option<TierDesk>,
-    /// By front.
+    /// The doorbell of each worker.
     pub(super) fronts: Vec<Arc<Doorbell>>,
-    /// By shard.
+    /// The published statistics of each shard.
     pub(super) boards: Vec<Board>,
 }
 
-/// What a shard shows of itself, as it was when it last rested or [`super::carry::SHOW_US`] ago.
+/// The statistics that a shard has published, as of its last sleep or at most `STATS_INTERVAL_US` ago.
 #[derive(Debug, Default)]
 pub(super) struct Board {
     stats: Mutex<ShardStats>,
-    /// It was told to drain, and everything it accepted is durable and answered.
+    /// True if the shard is draining, and all accepted requests are durable and have replies.
     drained: AtomicBool,
 }
 
@@ -63,7 +63,7 @@ impl Board {
     }
 }
 
-/// One shard's place.
+/// A shard's ID and its access to the shared state.
 #[derive(Debug, Clone)]
 pub(super) struct Seat {
     pub(super) shard: ShardId,
@@ -80,7 +80,7 @@ impl Seat {
     }
 }
 
-/// Where a shard works and what it is made of.
+/// Everything needed to recover and start a shard.
 pub(super) struct Room {
     pub(super) seat: Seat,
     pub(super) log: LogDir,

@@ -1,7 +1,9 @@
-//! Makes tables of index entries, on a thread of its own: sorting, merging and writing take long, and the making of segments
-//! must not wait for them. It is nice: whoever appends goes first.
+//! The table builder: a background thread per shard that builds and merges index tables.
 //!
-//! Promise: a table has its name only once all of it is durable, and the list names only such tables.
+//! Sorting, merging and writing are slow, and must not delay segment preparation, so they have their own thread. It
+//! runs at a low priority so that appends take precedence.
+//!
+//! Guarantee: a table gets its final name only once it is fully durable, and the table list names only such tables.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,7 +27,7 @@ use crate::log::BLOCK_BYTES;
 use crate::log::buffer::AlignedBuf;
 use crate::log::tables::build;
 
-/// The thread; it ends when this is dropped and the job in hand is done.
+/// A handle to the table builder thread, which exits after the current job when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct TableMaker {
     jobs: Option<Sender<TableJob>>,
@@ -33,37 +35,37 @@ pub(super) struct TableMaker {
 }
 
 impl TableMaker {
-    /// Starts the thread. It reports to `inbox`.
+    /// Starts the thread, which sends its results to `inbox`.
     pub(super) fn start(log: LogDir, direct: bool, inbox: Arc<Inbox>) -> io::Result<Self> {
         let (jobs, todo) = bounded(1);
         let names = File::open(log.path())?;
         let desk = Desk { log, names, direct, inbox, rows: Vec::new() };
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || {
             let _guard = StopOnPanic;
-            // Where that is not permitted, it works as well.
+            // The thread also works if its priority cannot be changed.
             let _ = rustix::process::setpriority_process(None, NICE);
             desk.work(&todo);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
 
-    /// Gives it something to do.
+    /// Submits a job.
     pub(super) fn give(&self, job: TableJob) {
-        let jobs = self.jobs.as_ref().expect("it runs until it is dropped");
-        assert!(jobs.try_send(job).is_ok(), "a shard asks for one thing at a time");
+        let jobs = self.jobs.as_ref().expect("the thread runs until the handle is dropped");
+        assert!(jobs.try_send(job).is_ok(), "a shard submits one table job at a time");
     }
 
-    /// Waits for its end. The inbox says by now that all stops.
+    /// Waits for the thread to exit. The inbox's stop flag must already be set.
     pub(super) fn end(&mut self) {
         self.jobs = None;
-        // A panic over there has ended the process already.
+        // A panic in the thread has already exited the process.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
 struct Desk {
     log: LogDir,
-    /// The directory of the log, to make names durable.
+    /// The log directory, for syncing its entries.
     names: File,
     direct: bool,
     inbox: Arc<Inbox>,
@@ -76,7 +78,7 @@ impl Desk {
             let event = match self.perform(job) {
                 Ok(done) => Event::TableDone(done),
                 Err(error) => {
-                    let reason = format!("tables in {}: {error}", self.log.path().display());
+                    let reason = format!("cannot update the index tables in {}: {error}", self.log.path().display());
                     Event::TableFailed { is_shortage: is_shortage(&error), reason }
                 }
             };
@@ -127,11 +129,11 @@ impl Desk {
         let mut out = self.create(job.id)?;
         let read = |table: &Table, at: BlockAt| {
             let ahead = inputs.iter_mut().find(|(id, _)| *id == at.table).map(|(_, ahead)| ahead);
-            ahead.expect("a merge asks for its own tables").block(table, at)
+            ahead.expect("a merge reads only its input tables").block(table, at)
         };
         let built = job.perform(read, |bytes| {
             if self.inbox.stop.load(Ordering::Acquire) {
-                return Err(io::Error::other("the node stops"));
+                return Err(io::Error::other("the node is shutting down"));
             }
             out.write(&bytes)
         })?;
@@ -147,7 +149,7 @@ impl Desk {
         #[cfg(feature = "faults")]
         faults::check(Point::Table)?;
         let path = self.log.table_tmp(id);
-        // An attempt before this one may have left more than this one writes.
+        // An earlier attempt may have left a longer file.
         let _ = fs::remove_file(&path);
         let file = open_log_file(&path, self.direct, For::Making)?;
         Ok(Output { file, written: 0, room: AlignedBuf::zeroed(PIECE_BYTES), used: 0 })
@@ -157,7 +159,7 @@ impl Desk {
         out.flush()?;
         out.file.sync_all()?;
         let table = Table::open(&built.bytes).map_err(io::Error::other)?;
-        assert_eq!(table.info().image_bytes(), out.written, "a table has the length that it says");
+        assert_eq!(table.info().image_bytes(), out.written, "the table's length matches its footer");
         self.rename(&self.log.table_tmp(id), &self.log.table(id))?;
         Ok(TableDone::Built(Some(table)))
     }
@@ -170,7 +172,7 @@ impl Desk {
     }
 }
 
-/// A table that is being written, past the page cache, in pieces with pauses.
+/// A table file that is being written. Writes bypass the page cache, and are split into pieces with pauses.
 struct Output {
     file: File,
     written: u64,
@@ -205,7 +207,7 @@ impl Output {
     }
 }
 
-/// A table, read from its beginning to its end.
+/// A sequential table reader with readahead.
 pub(super) struct ReadAhead {
     file: File,
     first: u32,
@@ -236,12 +238,13 @@ impl ReadAhead {
     }
 }
 
-/// Above the usual by half of what there is.
+/// Nice value of the thread, halfway to the lowest priority.
 const NICE: i32 = 10;
-/// Written at a time.
+/// Size of one write.
 const PIECE_BYTES: usize = 128 << 10;
-/// Pause after a piece, in the time that it took: appends find the device free in three cases of four.
+/// Length of the pause after a write, as a multiple of the write's duration. Appends find the device idle three times
+/// out of four.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(20);
-/// Blocks that a merge reads at once of a table.
+/// Number of blocks that a merge reads from a table at once.
 const AHEAD_BLOCKS: u32 = 64;

@@ -1,5 +1,5 @@
-//! Runs a shard on a plain thread that blocks in `poll`; writes and reads that shall not hold it up go to a few helper
-//! threads. For kernels and containers without io_uring.
+//! The threads driver, for kernels and containers without io_uring. The shard runs on a plain thread that blocks in
+//! `poll`, and a few helper threads perform its asynchronous writes and reads.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,7 +18,7 @@ use super::seat::Seat;
 use super::transfer::{Completion, Device, ExtentWrite, LogRead};
 use crate::log::writer::IN_FLIGHT_MAX;
 
-/// Runs a started shard until it is told to stop.
+/// Runs a started shard until it is stopped.
 pub(super) fn run<M: Machine>(carrier: &mut Carrier<M, HelperThreads>, seat: &Seat) {
     let doorbell = &seat.inbox().doorbell;
     loop {
@@ -34,20 +34,20 @@ pub(super) fn run<M: Machine>(carrier: &mut Carrier<M, HelperThreads>, seat: &Se
     }
 }
 
-/// Two threads that write and two that read, for one shard. They end when this is dropped and their work is done.
+/// Two writer threads and two reader threads for one shard. When this is dropped, they finish their work and exit.
 #[derive(Debug)]
 pub(super) struct HelperThreads {
     writes: Option<Sender<ExtentWrite>>,
     reads: Option<Sender<LogRead>>,
     threads: Vec<JoinHandle<()>>,
     done: Arc<Done>,
-    /// Reads that found no room: see [`Device::read`].
+    /// Reads that exceed [`READS_MAX`]. See [`Device::read`].
     waiting: VecDeque<LogRead>,
     reads_count: usize,
     writes_count: usize,
 }
 
-/// Where the helpers put what ended.
+/// The queue to which the helper threads post completions.
 #[derive(Debug)]
 struct Done {
     queue: ArrayQueue<Completion>,
@@ -55,7 +55,7 @@ struct Done {
 }
 
 impl HelperThreads {
-    /// Starts the threads; they ring the doorbell of `inbox`.
+    /// Starts the threads, which ring the doorbell of `inbox`.
     pub(super) fn start(inbox: Arc<Inbox>, durability: DurabilityOp) -> io::Result<Self> {
         let done = Arc::new(Done { queue: ArrayQueue::new(IN_FLIGHT_MAX + READS_MAX), inbox });
         let (writes, writes_todo) = bounded(IN_FLIGHT_MAX);
@@ -73,12 +73,12 @@ impl HelperThreads {
 
     fn start_read(&mut self, read: LogRead) {
         self.reads_count += 1;
-        let reads = self.reads.as_ref().expect("they run until this is dropped");
-        assert!(reads.try_send(read).is_ok(), "the channel holds all reads that are under way");
+        let reads = self.reads.as_ref().expect("the threads run until drop");
+        assert!(reads.try_send(read).is_ok(), "the channel holds all in-flight reads");
     }
 }
 
-/// Starts a thread that does one kind of work.
+/// Starts a thread that performs one kind of operation.
 fn start<W: Send + 'static>(
     name: &str,
     todo: &Receiver<W>,
@@ -90,7 +90,7 @@ fn start<W: Send + 'static>(
         let _guard = StopOnPanic;
         for work in &todo {
             let pushed = done.queue.push(perform(work));
-            assert!(pushed.is_ok(), "the queue holds all that is under way");
+            assert!(pushed.is_ok(), "the queue holds the completions of all in-flight operations");
             done.inbox.doorbell.ring();
         }
     })
@@ -98,10 +98,10 @@ fn start<W: Send + 'static>(
 
 impl Device for HelperThreads {
     fn write(&mut self, write: ExtentWrite) {
-        assert!(self.writes_count < IN_FLIGHT_MAX, "the shard keeps to its own bound");
+        assert!(self.writes_count < IN_FLIGHT_MAX, "the shard limits its in-flight writes");
         self.writes_count += 1;
-        let writes = self.writes.as_ref().expect("they run until this is dropped");
-        assert!(writes.try_send(write).is_ok(), "the channel holds all writes that are under way");
+        let writes = self.writes.as_ref().expect("the threads run until drop");
+        assert!(writes.try_send(write).is_ok(), "the channel holds all in-flight writes");
     }
 
     fn read(&mut self, read: LogRead) {
@@ -112,7 +112,7 @@ impl Device for HelperThreads {
         }
     }
 
-    /// The threads have begun already.
+    /// Does nothing, because the threads start each operation as soon as it is queued.
     fn submit(&mut self) {}
 
     fn reap(&mut self, ended: &mut Vec<Completion>) {
@@ -144,7 +144,7 @@ impl Drop for HelperThreads {
     fn drop(&mut self) {
         (self.writes, self.reads) = (None, None);
         for thread in self.threads.drain(..) {
-            // A panic over there has ended the process already.
+            // A panic in the thread has already exited the process.
             let _ = thread.join();
         }
     }
@@ -154,8 +154,8 @@ const fn is_read(completion: &Completion) -> bool {
     matches!(completion, Completion::Event(crate::event::Event::LogRead { .. }))
 }
 
-/// As many writes overlap; more would only queue behind each other's flush.
+/// Number of concurrent writes. More would only queue behind each other's flushes.
 const WRITERS_COUNT: usize = 2;
 const READERS_COUNT: usize = 2;
-/// Reads with the helpers; more wait.
+/// Maximum number of reads submitted to the helper threads. Further reads are queued.
 const READS_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! What shards ask of the tier, with all that it takes to do it. Whoever has a bucket takes the orders on threads of his own.
+//! The interface through which shards submit jobs to the tier. The server executes the requests on its own threads.
 
 use std::fmt::{Debug, Formatter, Result as Formatted};
 use std::fs::File;
@@ -24,28 +24,29 @@ use crate::event::{BucketAccess, Cut, Event, Piece, Stored, TierDone, TierJob};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;
 
-/// Takes orders of all shards. Called on their threads, so it never waits.
+/// A handle that accepts tier requests from all shards.
 #[derive(Clone)]
 pub struct TierDesk(Arc<dyn Fn(TierOrder) + Send + Sync>);
 
-/// Something that a shard wants of the tier. One that is dropped has failed, and the shard hears so.
+/// A shard's tier job, with the context needed to execute it. Dropping an unfinished request reports a failure to the
+/// shard.
 #[derive(Debug)]
 pub struct TierOrder {
-    /// Of which shard.
+    /// The requesting shard.
     pub shard: ShardId,
-    /// What.
+    /// The job to execute.
     pub job: TierJob,
     /// Limits the job's disk transfers while append latency suffers.
     pub throttle: Throttle,
     log: LogDir,
-    /// Whether that is written past the kernel's cache.
+    /// True if the log uses `O_DIRECT`.
     is_direct: bool,
     inbox: Arc<Inbox>,
     is_done: bool,
 }
 
 impl TierDesk {
-    /// Who takes them.
+    /// Returns a handle that passes requests to `submit`. That function runs on shard threads and must not block.
     #[must_use]
     pub fn new(take: impl Fn(TierOrder) + Send + Sync + 'static) -> Self {
         Self(Arc::new(take))
@@ -58,7 +59,7 @@ impl TierDesk {
 
 impl Debug for TierDesk {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
-        f.write_str("TierDesk")
+        f.write_str("TierHandle")
     }
 }
 
@@ -73,17 +74,18 @@ impl TierOrder {
         Self { shard, job, throttle, log, is_direct, inbox, is_done: false }
     }
 
-    /// Makes the object of a [`TierJob::Store`]. Reads files: takes long.
+    /// Builds the chunk object of a [`TierJob::Upload`]. Reads files, so it may block for a long time.
     ///
     /// # Errors
-    /// When a file cannot be read, or is damaged.
+    ///
+    /// If a file is unreadable or corrupt.
     pub fn cut(&self, cut: &Cut, packing: Packing) -> Result<(Stored, Vec<u8>), String> {
         let path = self.log.segment(cut.segment);
         let segment = File::open(&path).map_err(|error| self.failed(&error))?;
         let direct = self.is_direct.then(|| open_log_file(&path, true, For::Reads).ok()).flatten();
         let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
         let part = |Piece { offset, len, is_read_once }| {
-            // To go through the kernel's cache takes more than all else that is done with it.
+            // Use direct I/O if possible, because the page cache costs more than all other processing of the data.
             if let Some(direct) = direct.as_ref().filter(|_| is_read_once && len <= DIRECT_BYTES_MAX) {
                 let mut buffer = buffers.take();
                 let read = |part: Range<usize>| {
@@ -97,29 +99,31 @@ impl TierOrder {
             for _ in 0..READS {
                 match segment.read_exact_at(&mut bytes, offset) {
                     Ok(()) => return Ok(Some(Bytes::from(bytes))),
-                    // A device that has lost a part may say so once, or from now on.
+                    // A device error may be transient, so retry.
                     Err(error) if error.raw_os_error() == Some(Errno::IO.raw_os_error()) => sleep(READ_PAUSE),
                     Err(error) => return Err(self.failed(&error)),
                 }
             }
             Ok(None)
         };
-        // Other groups find in the kernel's cache what this one reads. The oldest segments are stored first, so nobody comes back to this one.
+        // Other groups reuse the pages that this job reads. Segments are uploaded oldest first, so the segment two
+        // before this one is not read again and can leave the page cache.
         if let Ok(done) = File::open(self.log.segment(SegmentNo(cut.segment.0.saturating_sub(2)))) {
             let _ = fadvise(&done, 0, None, Advice::DontNeed);
         }
         cut.perform(packing, self.blocks(), part)
     }
 
-    /// See [`Cut::following`]. Reads files.
+    /// Returns the job for the next chunk. See [`UploadJob::next_job`]. Reads files.
     ///
     /// # Errors
-    /// When one cannot be read, or is damaged.
+    ///
+    /// If a file is unreadable or corrupt.
     pub fn following(&self, cut: &Cut, packing: Packing) -> Result<Option<Cut>, String> {
         cut.following(packing, self.blocks())
     }
 
-    /// What reads blocks of tables.
+    /// Returns a function that reads table blocks.
     fn blocks(&self) -> impl FnMut(&Table, BlockAt) -> Result<Block, String> {
         let mut tables: Vec<(TableId, ReadAhead)> = Vec::new();
         move |table: &Table, at: BlockAt| {
@@ -137,10 +141,10 @@ impl TierOrder {
     }
 
     fn failed(&self, error: &io::Error) -> String {
-        format!("the log in {}: {error}", self.log.path().display())
+        format!("cannot read the log in {}: {error}", self.log.path().display())
     }
 
-    /// What became of it.
+    /// Reports the job's result to the shard.
     pub fn done(mut self, done: TierDone) {
         self.tell(done);
     }
@@ -154,7 +158,7 @@ impl TierOrder {
 
 impl Drop for TierOrder {
     fn drop(&mut self) {
-        let what = || "whoever has the tier gave it up".to_owned();
+        let what = || "the tier dropped the request before it completed".to_owned();
         let failed = match &self.job {
             _ if self.is_done => return,
             TierJob::Store(cut) => TierDone::Stored(cut.group, Err(what())),
@@ -171,8 +175,8 @@ impl Drop for TierOrder {
     }
 }
 
-/// The longest batch, and what is in between.
+/// Size of the direct I/O buffer, which holds the largest batch and the data around it.
 const DIRECT_BYTES_MAX: usize = 3 << 20;
-/// How often a part of the log is read that the device does not give back, and the pause between.
+/// Number of attempts to read a range that fails with `EIO`. `READ_PAUSE` is the delay between them.
 const READS: usize = 3;
 const READ_PAUSE: Duration = Duration::from_millis(300);

@@ -1,9 +1,10 @@
-//! The committed access tokens of the node, as every front may look them up without asking a shard.
+//! The node's directory of committed access tokens, which workers read without a request to a shard.
 //!
-//! Promise: a change is visible here before any reply that a shard gives after it, at whoever looks up a token and at
-//! whoever has looked it up: a [`Grant`] knows when it has ended. [`TokenDirectory::generation`] moves on with each change,
-//! so that what was not found need not be looked up again while the generation does not. When a token goes, everyone who
-//! [subscribed](TokenDirectory::subscribe) is told, so that its open sessions end.
+//! Guarantee: a change is visible before any reply that the shard sends after the change. This also holds for tokens
+//! that were looked up earlier, because a [`Grant`] is marked when its token is revoked.
+//!
+//! [`TokenDirectory::generation`] increases with each change, so a failed lookup can be cached until it does. When a
+//! token is revoked, all [subscribers](TokenDirectory::subscribe) are notified so that they can end its sessions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,13 +17,14 @@ use model::{AccessToken, NamePrefix, SecretHash, TokenId};
 
 use crate::event::TokenChange;
 
-/// Whether this node knows which tokens were revoked: in a cluster others revoke them as well, and it may not hear of it.
+/// A lease that bounds the staleness of this node's tokens. In a cluster, a token can be revoked while this node is
+/// partitioned.
 #[derive(Debug)]
 struct News {
     begun: Instant,
-    /// Milliseconds since then, until which it is told of all in time.
+    /// Expiry of the lease in milliseconds since `origin`. Until then, this node learns of every revocation in time.
     until_ms: AtomicU64,
-    /// Somebody has asked for them.
+    /// True if a request has checked the lease since the last renewal check.
     are_wanted: AtomicBool,
 }
 
@@ -43,41 +45,41 @@ impl News {
     }
 }
 
-/// A committed access token, in the hands of those who have shown it.
+/// A committed access token, shared by the requests that have presented it.
 #[derive(Debug)]
 pub struct Grant {
     token: Arc<AccessToken>,
     news: Arc<News>,
-    /// It is gone, or its id is another's. Never false again.
+    /// True once the token is revoked or its ID is reissued. Never reset.
     is_over: AtomicBool,
 }
 
 impl Grant {
-    /// One that nobody has ended yet, nor can but here.
+    /// Returns a grant that is in no directory, so only [`Grant::revoke`] can end it.
     #[must_use]
     pub fn new(token: Arc<AccessToken>) -> Self {
         Self { token, news: Arc::default(), is_over: AtomicBool::new(false) }
     }
 
-    /// Whether this node would know if another one had revoked it.
+    /// Returns whether this node would know if another node had revoked the token.
     #[must_use]
     pub fn is_sure(&self) -> bool {
         self.news.are_known()
     }
 
-    /// Its token.
+    /// Returns the token.
     #[must_use]
     pub const fn token(&self) -> &Arc<AccessToken> {
         &self.token
     }
 
-    /// Whether it was revoked. One load.
+    /// Returns whether the token has been revoked. Costs one atomic load.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Acquire)
     }
 
-    /// Ends it, for everybody who holds it.
+    /// Revokes the grant for all holders.
     pub fn end(&self) {
         self.is_over.store(true, Ordering::Release);
     }
@@ -91,7 +93,7 @@ impl Deref for Grant {
     }
 }
 
-/// All access tokens, by id and by the hash of their secret. Bounded by what shard 0 admits.
+/// All access tokens, by ID and by the hash of their secret. Shard 0 bounds their number.
 #[derive(Default)]
 pub struct TokenDirectory {
     generation: AtomicU64,
@@ -113,58 +115,61 @@ impl fmt::Debug for TokenDirectory {
 }
 
 impl TokenDirectory {
-    /// Moves on with each change.
+    /// Returns a counter that increases with each change.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Other nodes revoke tokens, too: from now on none is good without [`TokenDirectory::heard_all`].
+    /// Switches to cluster mode, in which tokens are valid only while [`TokenDirectory::renew_lease`] keeps the lease
+    /// alive.
     pub fn need_news(&self) {
         self.news.until_ms.store(0, Ordering::Release);
     }
 
-    /// This node has asked for all changes at this time, and has them. For [`NEWS_TIME_MAX`] from then on it need not ask again.
+    /// Records that this node has all changes that were committed before `requested_at`. The lease then lasts for
+    /// [`TOKEN_LEASE_DURATION`] from that time.
     pub fn heard_all(&self, asked: Instant) {
         self.news.until_ms.fetch_max(self.news.millis(asked + NEWS_TIME_MAX), Ordering::AcqRel);
     }
 
-    /// Whether this node would know what others have changed. Whoever asks that will soon ask again.
+    /// Returns whether the lease is valid, so that this node would know of changes on other nodes. Also marks the lease
+    /// as worth renewing.
     #[must_use]
     pub fn has_news(&self) -> bool {
-        // Read by all fronts at each request, and rarely written.
+        // All workers read the flag on every request, so avoid unnecessary writes.
         if !self.news.are_wanted.load(Ordering::Relaxed) {
             self.news.are_wanted.store(true, Ordering::Relaxed);
         }
         self.news.are_known()
     }
 
-    /// Whether news are worth asking for: somebody has wanted them since the last time, or there are tokens.
+    /// Returns whether the lease is worth renewing: it has been checked since the previous call, or tokens exist.
     #[must_use]
     pub fn wants_news(&self) -> bool {
         self.news.are_wanted.swap(false, Ordering::Relaxed) || self.any(|_| true)
     }
 
-    /// The token whose secret has this hash.
+    /// Returns the token whose secret has this hash.
     #[must_use]
     pub fn of_secret(&self, secret: &SecretHash) -> Option<Arc<Grant>> {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_secret.get(secret).cloned()
     }
 
-    /// The token with this id.
+    /// Returns the token with this ID.
     #[must_use]
     pub fn named(&self, id: &TokenId) -> Option<Arc<AccessToken>> {
         let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
         tokens.by_id.get(id).map(|grant| Arc::clone(&grant.token))
     }
 
-    /// Whether there is a token that `is_wanted` says yes to.
+    /// Returns whether any token satisfies `predicate`.
     pub fn any(&self, is_wanted: impl Fn(&AccessToken) -> bool) -> bool {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner).by_id.values().any(|grant| is_wanted(grant))
     }
 
-    /// Up to `limit` tokens whose ids begin with `prefix` and come after `start_after`, of those that `is_shown` says yes
-    /// to, in order; true when there are more of them.
+    /// Returns, in order, up to `limit` tokens that satisfy `is_visible` and whose IDs start with `prefix` and sort
+    /// after `start_after`. The flag is true if more tokens match.
     #[must_use]
     pub fn list(
         &self,
@@ -186,12 +191,13 @@ impl TokenDirectory {
         (page, matching.next().is_some())
     }
 
-    /// Has `listener` called after each change that ends a token, on the thread that makes it: it may only wake others.
+    /// Registers a listener that is called after each revocation. It runs on the shard's thread, so it must only wake
+    /// other tasks.
     pub fn subscribe(&self, listener: impl Fn() + Send + 'static) {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(listener));
     }
 
-    /// Takes over a change.
+    /// Applies a committed change.
     pub(super) fn apply(&self, change: TokenChange) {
         let (id, next) = match change {
             TokenChange::Put(token) => (token.id.clone(), Some(token)),
@@ -200,7 +206,8 @@ impl TokenDirectory {
         let ends_one = {
             let mut tokens = self.tokens.write().unwrap_or_else(PoisonError::into_inner);
             if next.is_some() && tokens.by_id.get(&id).map(|known| &known.token) == next.as_ref() {
-                // It is only shown again: who holds it holds the one that will be ended.
+                // The same token was published again. Keep the existing grant, so that a later revocation reaches its
+                // holders.
                 return;
             }
             let before = tokens.by_id.remove(&id);
@@ -222,7 +229,8 @@ impl TokenDirectory {
     }
 }
 
-/// Who has revoked a token waits longer than this for a node that does not answer: then that one takes no token any more.
+/// Duration of the freshness lease. A revocation waits longer than this for an unresponsive node, which by then rejects
+/// all tokens.
 pub const NEWS_TIME_MAX: Duration = Duration::from_millis(2500);
 
 #[cfg(test)]
@@ -265,8 +273,8 @@ mod tests {
         assert_eq!((id_of(&directory, 1).as_deref(), id_of(&directory, 3)), (Some("a"), None));
         let first = directory.of_secret(&SecretHash([1; 32]));
         put(&directory, "a", 1);
-        assert!(first.as_ref().is_some_and(|first| !first.is_over()), "it is only shown again");
-        // Issued again after it had expired: the former secret is nobody's.
+        assert!(first.as_ref().is_some_and(|first| !first.is_over()), "republishing a token does not revoke it");
+        // The ID is reissued after expiry, which invalidates the old secret.
         put(&directory, "a", 3);
         let held = [first, directory.of_secret(&SecretHash([3; 32]))];
         assert_eq!((id_of(&directory, 1), id_of(&directory, 3).as_deref()), (None, Some("a")));
@@ -274,9 +282,9 @@ mod tests {
         directory.apply(TokenChange::Removed(TokenId::try_from("a").unwrap()));
         assert_eq!((id_of(&directory, 3), id_of(&directory, 2).as_deref()), (None, Some("b")));
         assert!(directory.generation() > generation);
-        assert!(held.iter().all(|held| held.as_ref().is_some_and(|held| held.is_over())), "and their holders know");
-        assert!(!directory.of_secret(&SecretHash([2; 32])).expect("it was not touched").is_over());
-        assert_eq!(calls.load(Ordering::Relaxed), 2, "of the four changes, two ended a token");
+        assert!(held.iter().all(|held| held.as_ref().is_some_and(|held| held.is_over())), "existing grants are revoked");
+        assert!(!directory.of_secret(&SecretHash([2; 32])).expect("the other token is unaffected").is_over());
+        assert_eq!(calls.load(Ordering::Relaxed), 2, "two of the four changes revoked a token");
     }
 
     #[test]
@@ -291,7 +299,7 @@ mod tests {
         assert!(held.is_sure());
         directory.need_news();
         directory.heard_all(Instant::now().checked_sub(NEWS_TIME_MAX).unwrap_or_else(Instant::now));
-        assert!(!held.is_sure(), "that was too long ago");
+        assert!(!held.is_sure(), "the lease has expired");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One write or read of the log, and what a device does with it.
+//! Log I/O requests, their completions, and the interface of the backends that execute them.
 
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;
@@ -17,22 +17,22 @@ use crate::event::{Event, LogReadId, ReadFailure};
 use crate::log::buffer::AlignedBuf;
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 
-/// How work that was given to the device or to the housekeeper ended.
+/// The result of an operation of the device or the housekeeper.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "few are kept at a time, and a box would be an allocation for each write"
+    reason = "only a few are queued at a time, and boxing would allocate on every write"
 )]
 pub(super) enum Completion {
-    /// As the shard shall hear it.
+    /// An event to deliver to the shard.
     Event(Event),
-    /// A segment is ready, and here is its file: the writer opens none.
+    /// A segment has been prepared. Its open file is included, so that the log writer never opens files.
     Ready(SegmentNo, SegmentFile),
-    /// A write or a sync failed: nothing can be trusted any more. Names the file and the error.
+    /// A write or sync failed, so the log can no longer be trusted. The text names the file and the error.
     Fatal(String),
 }
 
-/// An extent to be made durable.
+/// A request to write an extent durably.
 #[derive(Debug)]
 pub(super) struct ExtentWrite {
     pub(super) lsn: Lsn,
@@ -42,7 +42,7 @@ pub(super) struct ExtentWrite {
 }
 
 impl ExtentWrite {
-    /// Writes it on the calling thread.
+    /// Performs the write on the calling thread.
     pub(super) fn perform(&self, durability: DurabilityOp) -> Completion {
         let flags = match durability {
             DurabilityOp::WriteThenSync => ReadWriteFlags::empty(),
@@ -59,7 +59,7 @@ impl ExtentWrite {
         Completion::Event(Event::ExtentDurable { lsn: self.lsn })
     }
 
-    /// A short write on a file that was written all over is a broken promise of the device: never tried again.
+    /// Writes the bytes. A short write to a preallocated file is a device failure, and is never retried.
     fn write(&self, flags: ReadWriteFlags) -> io::Result<()> {
         loop {
             let written = pwritev2(&self.file.file, &[IoSlice::new(&self.bytes)], self.offset, flags);
@@ -83,21 +83,21 @@ impl ExtentWrite {
         synced
     }
 
-    /// How a failure is told.
+    /// Formats the error message for a failed `operation`.
     pub(super) fn failed(&self, what: &str, error: &io::Error) -> String {
-        let place = format!("{} bytes at {} of {}", self.bytes.len(), self.offset, self.file.path.display());
-        format!("{what} {place}: {error}")
+        let place = format!("{} bytes at offset {} of {}", self.bytes.len(), self.offset, self.file.path.display());
+        format!("cannot {what} {place}: {error}")
     }
 }
 
-/// A piece of the log to be read.
+/// A request to read a range of the log.
 #[derive(Debug)]
 pub(super) struct LogRead {
     id: LogReadId,
     pub(super) file: Arc<SegmentFile>,
     offset: u64,
     memory: AlignedBuf,
-    /// Invariant: whole blocks, and less than all as long as it is under way.
+    /// Invariant: a multiple of the block size, and less than the total while the read is in flight.
     done_bytes: usize,
     part_bytes_max: usize,
 }
@@ -109,19 +109,19 @@ impl LogRead {
         Self { id, file, offset, memory: AlignedBuf::zeroed(len), done_bytes: 0, part_bytes_max: len }
     }
 
-    /// The same in small parts, one after the other: a write that comes meanwhile waits for one of them, and not for all.
+    /// Splits the read into small sequential parts, so that a concurrent write waits for at most one part.
     pub(super) fn in_parts(self) -> Self {
         Self { part_bytes_max: THROTTLED_PART_BYTES, ..self }
     }
 
-    /// What the device is asked for next: where that is in the file, and where it goes.
+    /// Returns the file offset and the buffer of the next part.
     pub(super) fn part(&mut self) -> (u64, &mut [u8]) {
         let left = &mut self.memory.as_mut_slice()[self.done_bytes..];
         let bytes = left.len().min(self.part_bytes_max);
         (self.offset + self.done_bytes as u64, &mut left[..bytes])
     }
 
-    /// The device has answered for that part, with so many bytes: this goes on, or is over.
+    /// Records the result of the current part. Returns the read if parts remain, and otherwise its completion.
     pub(super) fn part_ended(mut self, got: io::Result<usize>) -> ControlFlow<Completion, Self> {
         let asked = self.part().1.len();
         let read = got.and_then(|got| if got == asked { Ok(()) } else { Err(short(got, asked)) });
@@ -132,7 +132,7 @@ impl LogRead {
         ControlFlow::Break(self.ended(read))
     }
 
-    /// Reads on the calling thread.
+    /// Performs the read on the calling thread.
     pub(super) fn perform(mut self) -> Completion {
         let file = Arc::clone(&self.file);
         loop {
@@ -147,13 +147,13 @@ impl LogRead {
         }
     }
 
-    /// How its end is told.
+    /// Converts the finished read into its completion.
     fn ended(self, read: io::Result<()>) -> Completion {
-        let place = format!("at {} of {}", self.offset, self.file.path.display());
+        let place = format!("at offset {} of {}", self.offset, self.file.path.display());
         let result = match read {
             Ok(()) => Ok(Bytes::from_owner(self.memory)),
             Err(error) => {
-                let reason = format!("read {} bytes {place}: {error}", self.memory.as_slice().len());
+                let reason = format!("cannot read {} bytes {place}: {error}", self.memory.as_slice().len());
                 Err(if is_shortage(&error) { ReadFailure::NotNow(reason) } else { ReadFailure::Device(reason) })
             }
         };
@@ -161,24 +161,24 @@ impl LogRead {
     }
 }
 
-/// The end of a transfer that moved fewer bytes than it should.
+/// Returns the error for a short read or write.
 pub(super) fn short(moved: usize, asked: usize) -> io::Error {
-    io::Error::other(format!("only {moved} of {asked} bytes"))
+    io::Error::other(format!("only {moved} of {asked} bytes were transferred"))
 }
 
-/// What carries out writes and reads while the shard goes on.
+/// An asynchronous I/O backend for the log.
 pub(super) trait Device {
-    /// Takes a write. At most [`crate::log::writer::IN_FLIGHT_MAX`] are under way.
+    /// Queues a write. At most [`crate::log::writer::IN_FLIGHT_MAX`] writes may be in flight.
     fn write(&mut self, write: ExtentWrite);
-    /// Takes a read. Those that find no room wait; the shard bounds them by what its readers may ask.
+    /// Queues a read. Reads beyond the backend's limit wait in a queue, which the shard's limit on readers bounds.
     fn read(&mut self, read: LogRead);
-    /// Sets off what was taken.
+    /// Starts the queued operations.
     fn submit(&mut self);
-    /// Hands over what has ended since the last call.
+    /// Appends the completions since the previous call to `completions`.
     fn reap(&mut self, ended: &mut Vec<Completion>);
-    /// Whether [`Device::reap`] would hand over something.
+    /// Returns whether [`Device::reap`] would return a completion.
     fn has_ended(&mut self) -> bool;
-    /// Work that was taken and not handed back.
+    /// Returns the number of queued operations that have not been reaped.
     fn in_flight(&self) -> usize;
 }
 

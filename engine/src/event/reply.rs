@@ -1,4 +1,4 @@
-//! What a front is answered.
+//! Replies from a shard to a worker.
 
 use std::sync::Arc;
 
@@ -7,118 +7,122 @@ use model::claim::Ticket;
 use model::config::{Cipher, MeteredClass, ResolvedStreamConfig};
 use model::{BasinId, BasinInfo, Failure, LeaseInfo, Position, StreamId, StreamInfo};
 
-/// An answer to a front.
+/// A shard's reply to a request.
 #[derive(Debug, Clone)]
 pub enum Reply {
     /// The batch is durable.
     Appended(Appended),
-    /// The session may send, records sealed with this cipher if there is one.
+    /// The append session is open. Its records must be encrypted with this cipher, if there is one.
     Opened(StreamId, Option<Cipher>),
-    /// The batch was not appended: this incarnation wants its records sealed so. Nothing but a creation happened.
+    /// The batch was not appended, because this incarnation of the stream requires the given cipher. The only possible
+    /// side effect is the creation of the stream.
     OtherCipher(StreamId, Option<Cipher>),
     /// The durable tail.
     Tail(Position),
-    /// What was read.
+    /// The records that were read.
     Read(ReadReply),
-    /// The stream.
+    /// The stream, and whether it was created or updated.
     Stream(StreamInfo, Provision),
-    /// The stream's whole configuration.
+    /// The stream's complete configuration.
     StreamConfig(Arc<ResolvedStreamConfig>),
-    /// One shard's part of a page; true when this shard has more.
+    /// This shard's part of a page of streams. The flag is true if the shard has more.
     Streams(Vec<StreamInfo>, bool),
-    /// Metered bytes that are stored, by basin, in order. They are of records that can be read, and of those trimmed from a
-    /// part of the log that others keep: 256 KiB of it or less, more when memory for the index gets short.
+    /// Stored metered bytes per basin, in basin order. They include the readable records, and trimmed records that
+    /// share an index entry with readable ones. An index entry covers up to 256 KiB of log, or more when index memory
+    /// is short.
     Stored(Vec<(BasinId, u64)>),
-    /// The basin.
+    /// The basin, and whether it was created or updated.
     Basin(BasinInfo, Provision),
-    /// Who holds the lease, if anybody does.
+    /// The current lease, if there is one.
     Lease(Option<LeaseInfo>),
-    /// Somebody else holds it.
+    /// Another client holds the lease.
     LeaseHeld(LeaseInfo),
-    /// The token is of no lease that is in force: it ran out, was given back or taken, or somebody set another token.
+    /// The token does not belong to an active lease. The lease expired, was released or was taken over, or another
+    /// fencing token was set.
     LeaseLost,
-    /// It is durable.
+    /// The operation succeeded, and any change is durable.
     Done,
-    /// The last entry of a group that is applied.
+    /// The applied index of a group.
     Applied(u64),
-    /// To claim a name with.
+    /// A create token, with which a stream name can be claimed.
     Ticket(Ticket),
-    /// It did not happen, or may have: the failure tells.
+    /// The operation failed. The failure indicates whether it may have taken effect.
     Failed(Failure),
 }
 
-/// What a durable append got (s2-wire.md 1.6, AppendAck).
+/// The acknowledgement of a durable append (S2's `AppendAck`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
-    /// The first record.
+    /// The position of the first record.
     pub start: Position,
-    /// The number behind the last record, with the last record's timestamp.
+    /// The sequence number after the last record, with the last record's timestamp.
     pub end: Position,
-    /// The durable tail; at least `end`.
+    /// The durable tail, which is at least `end`.
     pub tail: Position,
-    /// The incarnation it went to.
+    /// The stream incarnation that received the records.
     pub stream: StreamId,
-    /// As what it is metered.
+    /// The storage class under which the append is metered.
     pub class: MeteredClass,
-    /// For the latency histograms.
+    /// Timings for the latency histograms.
     pub times: AppendTimes,
 }
 
-/// Times of one append on its way, on the clock of `Now::mono_us`.
+/// The times at which an append passed each stage, in microseconds on the clock of `Now::mono_us`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendTimes {
-    /// The front had it.
+    /// The worker received the request.
     pub arrived_us: u64,
-    /// The shard took it up.
+    /// The shard admitted the append.
     pub admitted_us: u64,
-    /// Its extent was handed to the device.
+    /// The extent was submitted to the device.
     pub submitted_us: u64,
-    /// Its extent was durable.
+    /// The extent became durable.
     pub durable_us: u64,
 }
 
-/// An answer to `Op::Read` or `Op::Follow`.
+/// The reply to `Op::Read` or `Op::Follow`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
-    /// The incarnation that was read.
+    /// The stream incarnation that was read.
     pub stream: StreamId,
-    /// What its ordinary records are sealed with.
+    /// The cipher of the stream's data records, if they are encrypted.
     pub cipher: Option<Cipher>,
-    /// What was read.
+    /// The records that were read.
     pub batches: Vec<ReadBatch>,
-    /// Where to go on. At the tail when it equals `tail.seq_num`.
+    /// The sequence number at which to continue. It equals `tail.seq_num` if the read reached the tail.
     pub next_seq_num: u64,
-    /// The durable tail when this was answered.
+    /// The durable tail at the time of the reply.
     pub tail: Position,
-    /// A limit was reached or `until` was met: nothing will ever follow.
+    /// True if a limit or `until` was reached, so that the read is complete.
     pub done: bool,
-    /// Memory that the runs of all batches keep, which are slices of larger buffers: at most four times their bytes. With
-    /// buffers that the shard keeps for itself as well, while they are recent.
+    /// Total size in bytes of the buffers that the runs keep alive, at most four times the size of the runs. It
+    /// includes buffers that the shard also holds in its cache.
     pub pinned_bytes: usize,
 }
 
-/// Records that fit one `ReadBatch`: at most 1000, at most 1 MiB metered, and with a tail within one s2s frame.
+/// Records that fit in one S2 `ReadBatch`: at most 1000 records and 1 MiB of metered bytes, and together with a tail at
+/// most one s2s frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadBatch {
-    /// Runs of stored records (`model::stored`), in order; together they are the batch. Never empty.
+    /// Runs of stored records (`model::stored`), which form the batch when concatenated. Never empty.
     pub runs: Vec<Bytes>,
-    /// Records in them.
+    /// Number of records.
     pub records_count: u64,
-    /// Their metered size.
+    /// Metered size of the records in bytes.
     pub metered_bytes: u64,
-    /// The last record.
+    /// The position of the last record.
     pub last: Position,
-    /// When the youngest of them arrived, in seconds since the Unix epoch.
+    /// Arrival time of the newest record, in seconds since the Unix epoch.
     pub arrived_s: u32,
 }
 
-/// What a create or ensure did (`s2-provision-result`).
+/// The outcome of a create or ensure operation (the `s2-provision-result` header).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provision {
-    /// It is new.
+    /// The resource was created.
     Created,
-    /// It has another configuration now.
+    /// The resource existed, and its configuration was changed.
     Updated,
-    /// It was so before.
+    /// The resource already existed with this configuration.
     Noop,
 }

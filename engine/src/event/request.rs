@@ -1,4 +1,4 @@
-//! What a front may ask of a shard: a [`Request`] with an [`Op`]. `reply.rs` beside it has what may come back.
+//! Requests from a worker to a shard. Each [`Request`] carries one [`Op`].
 
 use std::sync::Arc;
 
@@ -10,171 +10,176 @@ use replication::ReplicaId;
 
 use crate::event::ReadBatch;
 
-/// A request of a front to a shard.
+/// A request from a worker to a shard.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Where the answer goes.
+    /// The destination of the reply.
     pub reply_to: ReplyTo,
-    /// When the front had the whole request, on the clock of `Now::mono_us`.
+    /// Time at which the worker had received the whole request, on the clock of `Now::mono_us`.
     pub arrived_us: u64,
-    /// The node whose client asks, when it is another one.
+    /// The node that forwarded the request, if the client is connected to another node.
     pub through: Option<ReplicaId>,
-    /// What is asked.
+    /// The requested operation.
     pub op: Op,
 }
 
 const _: () = assert!(
     size_of::<Request>() <= 256,
-    "it is moved a dozen times, and `memcpy` takes twice the instructions beyond that"
+    "a request is moved a dozen times, and `memcpy` needs twice the instructions above 256 bytes"
 );
 
-/// Where an answer goes: which front, and which of its waiting requests. A token is used once.
+/// The address of a reply: a worker and one of its outstanding requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
-    /// The front that asked.
+    /// The worker that sent the request.
     pub front: u16,
-    /// Chosen by the front.
+    /// A request ID that the worker chooses and uses only once.
     pub token: u64,
 }
 
-/// An append session, as its front numbers it.
+/// The ID of an append session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId {
-    /// The front that carries the session.
+    /// The worker that serves the session.
     pub front: u16,
-    /// Chosen by the front, used once.
+    /// A number that the worker chooses and uses only once.
     pub number: u64,
 }
 
-/// What a front may ask of a shard.
+/// An operation that a worker can request from a shard.
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// Answered by `Reply::Appended` once durable.
+    /// Appends a batch. Replies with `Reply::Appended` once it is durable.
     Append(Append),
-    /// Resolves (or auto-creates) a stream for an append session; answered by `Reply::Opened`.
+    /// Resolves, or auto-creates, the stream of an append session. Replies with `Reply::SessionOpened`.
     OpenSession {
         /// The stream.
         target: Target,
         /// Present when the basin creates missing streams on append.
         create: Option<StreamSpec>,
     },
-    /// The session is over: forget whether it was poisoned. Not answered.
+    /// Discards the shard's record of whether the session is poisoned. Has no reply.
     EndSession(SessionId),
-    /// Answered by `Reply::Tail`.
+    /// Returns the tail of a stream in `Reply::Tail`.
     CheckTail {
         /// The stream.
         target: Target,
         /// Present when the basin creates missing streams on read.
         create: Option<StreamSpec>,
     },
-    /// Never waits for records; answered by `Reply::Read`, maybe empty at the tail.
+    /// Reads records without waiting. Replies with `Reply::Read`, which may be empty at the tail.
     Read(Read),
-    /// Waits until there are records at `from_seq_num`; answered by `Reply::Read`. The front cancels it to stop waiting.
+    /// Waits for records at `from_seq_num`, and replies with `Reply::Read`. The worker cancels the follow to stop
+    /// waiting.
     Follow(Follow),
-    /// Stops the [`Op::Follow`] that was asked with this token by the same front. Not answered, nor is the follow
-    /// afterwards (an answer that is already under way may still come).
+    /// Cancels the [`Op::Follow`] that the same worker sent with this token. Has no reply. The follow gets no reply
+    /// either, unless one is already in flight.
     CancelFollow(u64),
-    /// Answered by `Reply::Stream`.
+    /// Creates a stream. Replies with `Reply::Stream`.
     CreateStream {
         /// The stream.
         target: Target,
-        /// Its configuration.
+        /// The stream's configuration.
         spec: StreamSpec,
-        /// Idempotency key: a hash of request token and request body (s2-wire.md 1.4).
+        /// Idempotency key: a hash of the request token and the request body.
         request_key: Option<u64>,
     },
-    /// PUT: creates the stream or replaces its configuration; answered by `Reply::Stream`.
+    /// Creates a stream or replaces its configuration (PUT). Replies with `Reply::Stream`.
     EnsureStream {
         /// The stream.
         target: Target,
-        /// Its whole configuration. The cipher is only used when it is created.
+        /// The complete configuration. The cipher applies only if the stream is created.
         spec: StreamSpec,
     },
-    /// PATCH; answered by `Reply::StreamConfig`.
+    /// Changes a stream's configuration (PATCH). Replies with `Reply::StreamConfig`.
     ReconfigureStream {
         /// The stream.
         target: Target,
-        /// What changes.
+        /// The fields to change.
         change: StreamReconfiguration,
-        /// What a cleared field falls back to: the basin's defaults of now.
+        /// The basin's current defaults, which apply to cleared fields.
         defaults: model::StreamConfig,
     },
-    /// Answered by `Reply::StreamConfig`.
+    /// Returns a stream's configuration in `Reply::StreamConfig`.
     GetStreamConfig {
         /// The stream.
         target: Target,
     },
-    /// Answered by `Reply::Done` once the deletion is durable.
+    /// Deletes a stream. Replies with `Reply::Done` once the deletion is durable.
     DeleteStream {
         /// The stream.
         target: Target,
     },
-    /// The lease of a stream; answered by `Reply::Lease`, `Reply::LeaseHeld`, `Reply::LeaseLost` or `Reply::Done`.
+    /// Operates on a stream's lease. Replies with `Reply::Lease`, `Reply::LeaseHeld`, `Reply::LeaseLost` or
+    /// `Reply::Done`.
     Lease {
         /// The stream.
         target: Target,
-        /// What is wanted of it.
+        /// The lease operation.
         request: LeaseRequest,
     },
-    /// The streams of one basin that live on this shard, in order; answered by `Reply::Streams`.
+    /// Lists, in order, the streams of a basin that are on this shard. Replies with `Reply::Streams`.
     ListStreams {
         /// The basin.
         basin_id: BasinId,
-        /// What names begin with.
+        /// The prefix that names must have.
         prefix: NamePrefix,
-        /// Names up to and including this one are left out.
+        /// Only names that sort after this one are listed.
         start_after: NamePrefix,
-        /// At most this many.
+        /// Maximum number of streams.
         limit: usize,
     },
-    /// What is stored on this shard; answered by `Reply::Stored`.
+    /// Returns this shard's storage usage in `Reply::StorageUsage`.
     MeterStorage(StorageOf),
-    /// Answered by `Reply::Basin`. Basin requests go to the shard of the metadata group.
+    /// Creates a basin. Replies with `Reply::Basin`. All basin operations go to the shard of the metadata group.
     CreateBasin {
-        /// Its name.
+        /// The basin's name.
         basin: BasinName,
-        /// Its configuration.
+        /// The basin's configuration.
         config: BasinConfig,
         /// Idempotency key, see [`Op::CreateStream`].
         request_key: Option<u64>,
     },
-    /// PUT; answered by `Reply::Basin`.
+    /// Creates a basin or replaces its configuration (PUT). Replies with `Reply::Basin`.
     EnsureBasin {
-        /// Its name.
+        /// The basin's name.
         basin: BasinName,
-        /// Its whole configuration.
+        /// The complete configuration.
         config: BasinConfig,
     },
-    /// PATCH; answered by `Reply::Basin`.
+    /// Changes a basin's configuration (PATCH). Replies with `Reply::Basin`.
     ReconfigureBasin {
-        /// Its name.
+        /// The basin's name.
         basin: BasinName,
-        /// What changes.
+        /// The fields to change.
         change: BasinReconfiguration,
     },
-    /// Answered by `Reply::Done` once the deletion is durable; its streams go in the background.
+    /// Deletes a basin. Replies with `Reply::Done` once the deletion is durable. The streams are deleted in the
+    /// background.
     DeleteBasin {
-        /// Its name.
+        /// The basin's name.
         basin: BasinName,
     },
-    /// Answered by `Reply::Done` once it is durable and in force. Requests on access tokens go where basin requests go.
+    /// Issues an access token. Replies with `Reply::Done` once the token is durable and active. Token operations go to
+    /// the metadata group.
     IssueToken {
-        /// The new one.
+        /// The new token.
         token: Arc<AccessToken>,
-        /// The one that asks for it: no token is issued by one whose revocation came first. None: the server itself, or
-        /// who needs no token of the log.
+        /// The requester's token. The operation fails if that token's revocation is ordered first. `None` for the
+        /// server itself, and for a requester that needs no stored token.
         issuer: Option<Arc<AccessToken>>,
     },
-    /// Answered by `Reply::Done` once the revocation is durable and in force.
+    /// Revokes an access token. Replies with `Reply::Done` once the revocation is durable and effective.
     RevokeToken {
-        /// Which.
+        /// The ID of the token.
         id: TokenId,
-        /// Whether it may be the last that could administer the server.
+        /// The policy to apply if this is the last administrator token.
         last_administrator: LastAdministrator,
     },
-    /// What the leader of a group has applied, and so all that anybody was told of it; answered by `Reply::Applied`.
+    /// Returns the leader's applied index in `Reply::Applied`. It covers everything that any client has observed in the
+    /// group.
     AppliedIndex {
-        /// Which.
+        /// The group to query.
         group: GroupId,
     },
     /// Readiness probe. The leader replies `Reply::Applied` with its commit index if the group can commit new entries.
@@ -185,63 +190,65 @@ pub enum Op {
         /// If true, the probe also fails unless the leader has recently received a message from every replica.
         needs_all: bool,
     },
-    /// Answered by `Reply::Done` once this node has applied an entry of a group, whoever leads.
+    /// Replies with `Reply::Done` once this node, leader or not, has applied an entry.
     AwaitApplied {
-        /// Which.
+        /// The group of the entry.
         group: GroupId,
-        /// Its entry.
+        /// The index of the entry.
         index: u64,
     },
-    /// Answered by `Reply::Done` once the shard sees to it.
+    /// Executes an operator's leadership command. Replies with `Reply::Done` once the shard has accepted it.
     Lead(LeadOrder),
-    /// What became of an append that another node was asked for, as the log of this one has it; answered like the append, or by
-    /// `Unavailable::NotLeading` when it was not done and never will be.
+    /// Resolves the outcome of a forwarded append from this node's log. Replies like the append itself, or with
+    /// `Unavailable::NotLeading` if the append did not and will never take effect.
     Recall {
-        /// Which.
+        /// The ID of the forwarded append.
         origin: Origin,
-        /// When it was sent, on the clock of `Now::mono_us`.
+        /// Time at which the append was forwarded, on the clock of `Now::mono_us`.
         asked_us: u64,
     },
-    /// What only a storage class is asked.
+    /// An operation for a storage-class shard.
     OfClass {
-        /// Its group.
+        /// The group of the class shard.
         group: GroupId,
-        /// What.
+        /// The class operation.
         ask: ClassAsk,
     },
 }
 
-/// What only a storage class is asked.
+/// An operation that only a storage-class shard supports.
 #[derive(Debug, Clone)]
 pub enum ClassAsk {
-    /// To claim a name with; answered by `Reply::Ticket`.
+    /// Returns a token for claiming a stream name, in `Reply::CreateToken`.
     Ticket,
-    /// Those of these streams that it has, a page of them at most; answered by `Reply::Streams`.
+    /// Looks up at most one page of streams by name. Replies with the existing ones in `Reply::Streams`.
     Streams {
         /// The basin.
         basin_id: BasinId,
-        /// In order.
+        /// The stream names, in order.
         names: Vec<StreamName>,
     },
-    /// As [`Op::MeterStorage`].
+    /// The equivalent of [`Op::MeterStorage`].
     Storage(StorageOf),
 }
 
-/// Who shall lead, as the operator of a cluster says.
+/// An operator's command about the placement of leaders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeadOrder {
-    /// This node leads nothing as long as others can, until it begins again or is told `false`.
+    /// With `true`, drains this node: it leads no group that another node can lead, until it restarts or receives
+    /// `false`.
     Rest(bool),
-    /// A group that is led here goes to another node, and stays there for [`LeadOrder::KEPT_MINUTES`] whatever its clients do.
+    /// Transfers the leadership of a group from this node to the given one. It stays there for
+    /// [`LeadershipCommand::PIN_MINUTES`], regardless of where the clients are.
     Move(GroupId, ReplicaId),
 }
 
 impl LeadOrder {
-    /// For so many minutes.
+    /// Minutes for which a manually transferred leadership is pinned.
     pub const KEPT_MINUTES: u64 = 10;
 }
 
-/// The target of an op, as the op is borrowed.
+/// Borrows the target of an operation, with the mutability of `$op`.
 macro_rules! target_of {
     ($op:expr) => {
         match $op {
@@ -278,18 +285,18 @@ macro_rules! target_of {
 }
 
 impl Op {
-    /// The stream that it is about.
+    /// Returns the stream that the operation targets, if any.
     #[must_use]
     pub const fn target(&self) -> Option<&Target> {
         target_of!(self)
     }
 
-    /// The same, to send it elsewhere.
+    /// Returns the target mutably, so that the operation can be redirected.
     pub const fn target_mut(&mut self) -> Option<&mut Target> {
         target_of!(self)
     }
 
-    /// The group whose leader has to be asked; `None` when any node may be, or this one has to.
+    /// Returns the group whose leader must execute the operation, or `None` if it runs on the local node.
     #[must_use]
     pub const fn group(&self) -> Option<GroupId> {
         match self {
@@ -322,7 +329,7 @@ impl Op {
         }
     }
 
-    /// Whether it matters if it was carried out.
+    /// Returns whether the operation is a mutation, so that the client needs to know whether it took effect.
     #[must_use]
     pub const fn changes(&self) -> bool {
         match self {
@@ -356,7 +363,7 @@ impl Op {
         }
     }
 
-    /// Whether it creates its stream when there is none.
+    /// Returns whether the operation creates its stream if the stream does not exist.
     #[must_use]
     pub const fn creates(&self) -> bool {
         matches!(
@@ -371,29 +378,29 @@ impl Op {
     }
 }
 
-/// A stream as a request names it. The front has resolved the basin and the group.
+/// The stream that a request addresses. The worker has already resolved the basin and the group.
 #[derive(Debug, Clone)]
 pub struct Target {
-    /// The group that owns the stream's slot, or that of its storage class.
+    /// The group that owns the stream's slot, or the group of its storage class.
     pub group: GroupId,
     /// The basin's incarnation.
     pub basin_id: BasinId,
-    /// For messages.
+    /// The basin's name, for error messages.
     pub basin: BasinName,
-    /// The stream.
+    /// The stream's name.
     pub stream: StreamName,
-    /// The incarnation a session began with: another one under the same name is "not found".
+    /// The incarnation with which a session started. Another incarnation of the same name counts as not found.
     pub incarnation: Option<StreamId>,
-    /// For the group of a class: that of the claim which has led there.
+    /// For a storage-class group, the create token of the claim that routed the request there.
     pub ticket: Ticket,
 }
 
-/// How a missing stream is created.
+/// The settings with which a missing stream is created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamSpec {
-    /// Resolved against the basin's defaults.
+    /// The configuration, resolved against the basin's defaults.
     pub config: Arc<ResolvedStreamConfig>,
-    /// From the basin.
+    /// The basin's cipher.
     pub cipher: Option<Cipher>,
 }
 
@@ -404,35 +411,36 @@ pub struct Append {
     pub target: Target,
     /// The records.
     pub batch: Batch,
-    /// The number the first record must get.
+    /// The sequence number that the first record must receive.
     pub match_seq_num: Option<u64>,
-    /// The token that must be in force.
+    /// The fencing token that the stream must currently have.
     pub fencing_token: Option<FencingToken>,
     /// Present when the basin creates missing streams on append.
     pub create: Option<StreamSpec>,
-    /// Inputs of one session are applied in order, and none after the first that fails.
+    /// The append session, if any. Its batches are applied in order, and none after the first failure.
     pub session: Option<SessionId>,
-    /// Present when the client is another node's.
+    /// Present if another node forwarded the append.
     pub origin: Option<Box<Origin>>,
 }
 
-/// By what a node finds an append of one of its clients again, when the node that it has asked is not heard of any more.
+/// The ID of a forwarded append. If the leader becomes unreachable, the forwarding node uses it to find the append in
+/// the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Origin {
-    /// The node whose client asks.
+    /// The node to which the client is connected.
     pub node: ReplicaId,
-    /// Chosen by that node, used once.
+    /// A number that the forwarding node chooses and uses only once.
     pub number: u64,
     /// The group of the stream.
     pub group: GroupId,
-    /// The term of the leader that is asked. Who leads in another one does not do it.
+    /// The term of the leader that was addressed. A leader of any other term rejects the append.
     pub term: u64,
 }
 
-/// Where a read starts (s2-wire.md 1.10).
+/// The start position of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadStart {
-    /// At this number.
+    /// At this sequence number.
     SeqNum(u64),
     /// At the first record with this timestamp or a later one.
     Timestamp(u64),
@@ -440,30 +448,30 @@ pub enum ReadStart {
     TailOffset(u64),
 }
 
-/// What is left of a read's limits; `None` is no limit.
+/// The remaining limits of a read. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadLimits {
-    /// Records.
+    /// Maximum number of records.
     pub count: Option<u64>,
-    /// Metered bytes.
+    /// Maximum metered bytes.
     pub bytes: Option<u64>,
     /// Stop before the first record with this timestamp or a later one.
     pub until: Option<u64>,
-    /// At most this many batches in one answer; at least 1. Bounds what one answer may hold.
+    /// Maximum number of batches in one reply, at least 1. This bounds the reply's memory.
     pub batches: usize,
-    /// Records that arrived long after one another, or lack numbers between them, are in different batches.
+    /// If true, starts a new batch at a large gap in arrival time, or at a gap in sequence numbers.
     pub by_age: bool,
 }
 
 impl ReadLimits {
-    /// A batch was given out.
+    /// Subtracts a delivered batch from the limits.
     pub fn spend(&mut self, batch: &ReadBatch) {
         for (limit, used) in [(&mut self.count, batch.records_count), (&mut self.bytes, batch.metered_bytes)] {
             *limit = limit.map(|rest| rest.saturating_sub(used));
         }
     }
 
-    /// Whether nothing more may be given out.
+    /// Returns whether the record or byte limit is exhausted.
     #[must_use]
     pub fn are_spent(&self) -> bool {
         self.count == Some(0) || self.bytes == Some(0)
@@ -477,21 +485,22 @@ pub struct Read {
     pub target: Target,
     /// Present when the basin creates missing streams on read.
     pub create: Option<StreamSpec>,
-    /// Where it starts.
+    /// The start position.
     pub start: ReadStart,
-    /// Beyond the tail means at the tail.
+    /// If true, a start position beyond the tail is moved to the tail.
     pub clamp: bool,
-    /// Whether being at the tail is fine (the front will follow) or 416.
+    /// If true, starting at the tail is allowed because the worker will follow the stream. Otherwise it is an error
+    /// (HTTP 416).
     pub may_follow: bool,
-    /// Whether it goes on where an earlier answer ended: then a trim since takes nothing from it, within a grace. A follow is
-    /// always so.
+    /// True if the read continues an earlier reply. It can then still read records that were trimmed within the grace
+    /// period. A follow is always a continuation.
     pub goes_on: bool,
-    /// Limits.
+    /// The remaining limits.
     pub limits: ReadLimits,
 }
 
 impl Read {
-    /// Goes on where an earlier answer ended.
+    /// Returns a read that continues an earlier reply at `next_seq_num`.
     #[must_use]
     pub const fn further(target: Target, next_seq_num: u64, limits: ReadLimits) -> Self {
         let start = ReadStart::SeqNum(next_seq_num);
@@ -502,59 +511,59 @@ impl Read {
 /// A read that waits for records.
 #[derive(Debug, Clone)]
 pub struct Follow {
-    /// The stream; its incarnation is set.
+    /// The stream, with its incarnation set.
     pub target: Target,
     /// The first number wanted: the tail that the previous reply to this reader reported. The reply to a follow relies
     /// on that, and is not confirmed by a quorum again.
     pub from_seq_num: u64,
-    /// Limits.
+    /// The remaining limits.
     pub limits: ReadLimits,
 }
 
-/// What is asked of a stream's lease.
+/// An operation on a stream's lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseRequest {
-    /// To have it, unless somebody has. Answered by `Reply::Lease` or `Reply::LeaseHeld`.
+    /// Acquires the lease unless it is held. Replies with `Reply::Lease` or `Reply::LeaseHeld`.
     Acquire {
-        /// Who wants it.
+        /// The prospective holder.
         holder: LeaseHolder,
-        /// How long it holds without being renewed.
+        /// The time for which the lease lasts without renewal.
         duration: LeaseDuration,
-        /// The fencing token that comes with it: never used before. The core has no randomness.
+        /// A fresh fencing token for the lease. The caller generates it because the shard has no source of randomness.
         token: FencingToken,
     },
-    /// To have it for longer. Answered by `Reply::Lease` or `Reply::LeaseLost`.
+    /// Extends the lease. Replies with `Reply::Lease` or `Reply::LeaseLost`.
     Renew {
-        /// The token it came with.
+        /// The lease's fencing token.
         token: FencingToken,
-        /// Another duration.
+        /// A new duration, or `None` to keep the current one.
         duration: Option<LeaseDuration>,
     },
-    /// To give it back. Answered by `Reply::Done` or `Reply::LeaseLost`.
+    /// Releases the lease. Replies with `Reply::Done` or `Reply::LeaseLost`.
     Release {
-        /// The token it came with.
+        /// The lease's fencing token.
         token: FencingToken,
     },
-    /// To know who has it. Answered by `Reply::Lease`.
+    /// Returns the current lease in `Reply::Lease`.
     Inspect,
 }
 
-/// Whose storage is asked for.
+/// The scope of a storage usage query.
 #[derive(Debug, Clone)]
 pub enum StorageOf {
-    /// Basins that have some, behind this one: some hundred at a time, in order, and none when there are no more.
+    /// The non-empty basins after this one, in order, a few hundred at a time. An empty result marks the end.
     BasinsAfter(BasinId),
     /// One basin.
     Basin(BasinId),
-    /// One stream; it must be there.
+    /// One stream, which must exist.
     Stream(Target),
 }
 
-/// What becomes of the last access token that may do everything, when it is to be revoked.
+/// The policy for revoking the last access token with full permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastAdministrator {
-    /// It stays: the revocation is refused.
+    /// The revocation is rejected.
     Stays,
-    /// It may go: nobody needs a token, or the settings have one.
+    /// The revocation is allowed, because authentication is off or the settings define a root token.
     MayGo,
 }

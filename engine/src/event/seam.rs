@@ -1,5 +1,5 @@
-//! What a shard is told ([`Event`]) and what it asks for ([`Effect`]). Fronts, disks, timers and other groups are the
-//! driver's business.
+//! The inputs ([`Event`]) and outputs ([`Effect`]) of a shard. The driver handles all interaction with workers, disks,
+//! timers and other groups.
 
 use std::collections::BTreeMap;
 
@@ -16,212 +16,214 @@ use crate::log::tables::{TableDone, TableJob};
 use crate::log::tier::{TierDone, TierJob};
 use crate::log::{Lsn, SegmentNo};
 
-/// The time, as an argument.
+/// The current time, which the driver passes to each step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
-    /// Monotonic microseconds from an arbitrary start; for deadlines and latencies.
+    /// Monotonic microseconds since an arbitrary origin, for deadlines and latencies.
     pub mono_us: u64,
-    /// Milliseconds since the Unix epoch; for timestamps and ages. May jump.
+    /// Milliseconds since the Unix epoch, for timestamps and ages. This clock may jump.
     pub wall_ms: u64,
 }
 
-/// What happened.
+/// An input to a shard.
 #[derive(Debug)]
 pub enum Event {
-    /// A front asked.
+    /// A request from a worker.
     Request(Request),
-    /// The driver has handed over all it had: time to write, if there is anything to write. It follows every other event, before
-    /// the driver rests.
+    /// The driver has delivered all available events, so the shard should write any staged data. It ends every burst,
+    /// before the driver sleeps.
     BurstEnd,
-    /// The extent that begins at `lsn` is on stable storage. Any order; the shard acknowledges the contiguous prefix.
+    /// The extent at `lsn` is on stable storage. Extents complete in any order, and the shard acknowledges the
+    /// contiguous prefix.
     ExtentDurable {
-        /// Its start.
+        /// The start of the extent.
         lsn: Lsn,
     },
-    /// An [`Effect::ReadLog`] ended.
+    /// An [`Effect::ReadLog`] or [`Effect::ReadTable`] has completed.
     LogRead {
-        /// Which.
+        /// The ID of the read.
         id: LogReadId,
-        /// Exactly the bytes asked for.
+        /// Exactly the requested bytes, or the failure.
         result: Result<Bytes, ReadFailure>,
     },
-    /// An [`Effect::PrepareSegment`] ended well: the file exists, is written with zeros or old extents all over, and its
-    /// header is durable.
+    /// An [`Effect::PrepareSegment`] has succeeded. The file exists, contains only zeros or old extents, and has a
+    /// durable header.
     SegmentReady {
-        /// Which.
+        /// The prepared segment.
         segment: SegmentNo,
     },
-    /// An [`Effect::PrepareSegment`] failed (no space, say); the shard asks again later.
+    /// An [`Effect::PrepareSegment`] has failed, for example because the disk is full. The shard retries later.
     SegmentFailed {
-        /// Which.
+        /// The segment that could not be prepared.
         segment: SegmentNo,
-        /// Why, and so whether a recycled file is still there.
+        /// The kind of failure, which also determines whether a recycled file still exists.
         why: PrepareFailure,
-        /// For the log.
+        /// The error message to log.
         reason: String,
     },
-    /// An [`Effect::Table`] ended well.
+    /// An [`Effect::Table`] has succeeded.
     TableDone(TableDone),
-    /// An [`Effect::Table`] failed; the shard asks again later.
+    /// An [`Effect::Table`] has failed. The shard retries later.
     TableFailed {
-        /// Only for want of descriptors or memory.
+        /// True if the only cause was a lack of file descriptors or memory.
         is_shortage: bool,
-        /// For the log.
+        /// The error message to log.
         reason: String,
     },
-    /// An [`Effect::Tier`] ended.
+    /// An [`Effect::Tier`] has completed.
     Tier(TierDone),
-    /// An [`Effect::Pause`] is over.
+    /// An [`Effect::Pause`] has ended.
     Resumed,
-    /// The last [`Effect::Checkpoint`] part was written; after [`CheckpointPart::Commit`] it is durable and in force.
+    /// The latest [`Effect::Checkpoint`] part has been written. After [`CheckpointPart::Commit`], the checkpoint is
+    /// durable and current.
     CheckpointWritten,
-    /// Writing the checkpoint failed; the one before stays in force.
+    /// Writing the checkpoint has failed. The previous checkpoint remains current.
     CheckpointFailed {
-        /// Only for want of descriptors or memory.
+        /// True if the only cause was a lack of file descriptors or memory.
         is_shortage: bool,
-        /// For the log.
+        /// The error message to log.
         reason: String,
     },
-    /// The time of the last [`Effect::SetTimer`] has come.
+    /// The deadline of the latest [`Effect::SetTimer`] has passed.
     Timer,
-    /// Another group, or this one, said something to a group of this shard.
+    /// A message from a group to one of this shard's groups.
     Group {
-        /// The group of this shard.
+        /// The destination group.
         to: GroupId,
-        /// What.
+        /// The message.
         message: GroupMessage,
     },
-    /// Another replica said something to that of a group of this shard. It may be late, come twice, or lie.
+    /// A message from another replica of one of this shard's groups. It may be delayed, duplicated or invalid.
     Peer {
-        /// Who.
+        /// The sender.
         from: ReplicaId,
         /// The group.
         group: GroupId,
-        /// What.
+        /// The message.
         message: PeerMessage,
-        /// The frames of all entries in it, in order, or those that it is about.
+        /// The frames of the message's entries in order, or the frames that the message refers to.
         frames: Bytes,
     },
-    /// The process wants to stop: refuse new appends, finish what was accepted.
+    /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
     Drain,
 }
 
-/// What to do.
+/// An action that a shard requests from its driver.
 #[derive(Debug)]
 pub enum Effect {
-    /// Answer a front.
+    /// Send a reply to a worker.
     Reply {
-        /// Where.
+        /// The destination.
         to: ReplyTo,
-        /// What.
+        /// The reply.
         reply: Reply,
     },
-    /// Show a change of basins to all fronts, before any later reply.
+    /// Publish a basin change to all workers, before any later reply.
     Publish(BasinChange),
-    /// Show a change of access tokens to all fronts, before any later reply.
+    /// Publish an access token change to all workers, before any later reply.
     PublishToken(TokenChange),
-    /// Show all fronts who leads a group; `None`: nobody that this node knows of.
+    /// Publish the leader of a group to all workers.
     PublishLeader {
-        /// Which.
+        /// The group.
         group: GroupId,
-        /// Who.
+        /// The leader, or `None` if this node knows of none.
         leader: Option<ReplicaId>,
-        /// In which term.
+        /// The current term.
         term: u64,
     },
-    /// Write `bytes` (address, length and offset are multiples of 4 KiB) and make them durable; then
-    /// [`Event::ExtentDurable`]. Writes may be under way together and end in any order. A failure is fatal to the process.
+    /// Write `bytes` durably, and then deliver [`Event::ExtentDurable`]. The address, length and offset are multiples
+    /// of 4 KiB. Writes may overlap in time and complete in any order. A failure is fatal to the process.
     WriteExtent {
-        /// Names the write.
+        /// The start of the extent, which identifies the write.
         lsn: Lsn,
-        /// The file.
+        /// The segment file.
         segment: SegmentNo,
-        /// Where in the file, in bytes.
+        /// Offset in the file, in bytes.
         offset: u64,
-        /// What.
+        /// The encoded extent.
         bytes: Bytes,
     },
-    /// Read from the log; then [`Event::LogRead`]. Offset and length are multiples of 4 KiB.
+    /// Read from the log, and then deliver [`Event::LogRead`]. The offset and length are multiples of 4 KiB.
     ReadLog {
-        /// Names the read.
+        /// The ID of the read.
         id: LogReadId,
-        /// The file.
+        /// The segment file.
         segment: SegmentNo,
-        /// Where in the file, in bytes.
+        /// Offset in the file, in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length in bytes.
         len: u32,
     },
-    /// Read blocks of a table; then [`Event::LogRead`]. Offset and length are multiples of 4 KiB.
+    /// Read blocks of a table, and then deliver [`Event::LogRead`]. The offset and length are multiples of 4 KiB.
     ReadTable {
-        /// Names the read, among those of the log.
+        /// The ID of the read, from the same sequence as log reads.
         id: LogReadId,
         /// The table.
         table: TableId,
-        /// Where in the file, in bytes.
+        /// Offset in the file, in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length in bytes.
         len: u32,
     },
-    /// Do something with tables; then [`Event::TableDone`]. One is under way at a time.
+    /// Run a table job, and then deliver [`Event::TableDone`]. Only one is in progress at a time.
     Table(TableJob),
-    /// Do something with the tier; then [`Event::Tier`], or nothing.
+    /// Run a tier job, and then deliver [`Event::Tier`] if the job has a result.
     Tier(TierJob),
-    /// Come back with [`Event::Resumed`] when others have had their turn. One is under way at a time.
+    /// Yield to other work, and then deliver [`Event::Resumed`]. Only one pause is in progress at a time.
     Pause,
-    /// Make the segment ready to be written: the file of `recycled` under its new name, or a new file written with zeros.
-    /// Its header (`header`, 4 KiB) and the directory are durable before [`Event::SegmentReady`].
+    /// Prepare a segment for writing, by renaming the file of `recycled` or zero-filling a new file. The header and the
+    /// directory entry must be durable before [`Event::SegmentReady`].
     PrepareSegment {
         /// The new segment.
         segment: SegmentNo,
-        /// A segment that nobody needs any more.
+        /// A free segment whose file is reused.
         recycled: Option<SegmentNo>,
         /// The first 4 KiB of the file.
         header: Bytes,
     },
-    /// Write the next part of a checkpoint; then [`Event::CheckpointWritten`].
+    /// Write the next part of a checkpoint, and then deliver [`Event::CheckpointWritten`].
     Checkpoint(CheckpointPart),
-    /// Call back with [`Event::Timer`] at this time at the latest; replaces the timer set before.
+    /// Deliver [`Event::Timer`] no later than this time. Replaces the previous timer.
     SetTimer {
-        /// On the clock of [`Now::mono_us`].
+        /// The deadline, on the clock of [`Now::mono_us`].
         at_us: u64,
     },
-    /// Tell another replica of a group. It may get lost; nobody waits.
+    /// Send a message to another replica of a group. Delivery is asynchronous and unreliable.
     SendPeer {
-        /// Which.
+        /// The recipient.
         to: ReplicaId,
         /// The group.
         group: GroupId,
-        /// What.
+        /// The message.
         message: PeerMessage,
-        /// The frames of all entries in it, in order, or those that it is about.
+        /// The frames of the message's entries in order, or the frames that the message refers to.
         frames: Vec<Bytes>,
     },
-    /// Tell a group, wherever it lives.
+    /// Send a message to a group, on whichever shard and node it is.
     SendGroup {
-        /// Which; may be one of this shard.
+        /// The destination group, which may be on this shard.
         to: GroupId,
-        /// What.
+        /// The message.
         message: GroupMessage,
     },
 }
 
-/// What a step asks for, in order. The driver empties it.
+/// The effects of one or more steps, in order. The driver drains them.
 #[derive(Debug, Default)]
 pub struct Effects(Vec<Effect>);
 
 impl Effects {
-    /// Asks for one thing more.
+    /// Appends an effect.
     pub fn push(&mut self, effect: Effect) {
         self.0.push(effect);
     }
 
-    /// Answers a front.
+    /// Appends a reply to a worker.
     pub fn reply(&mut self, to: ReplyTo, reply: Reply) {
         self.push(Effect::Reply { to, reply });
     }
 
-    /// Takes out the answers that are held back.
+    /// Removes and returns the replies for which `should_hold` returns true.
     pub(crate) fn hold(&mut self, mut holds: impl FnMut(ReplyTo, &Reply) -> bool) -> Vec<(ReplyTo, Reply)> {
         let held = self
             .0
@@ -230,51 +232,53 @@ impl Effects {
         held.filter_map(reply).collect()
     }
 
-    /// Takes all that was asked for, in order.
+    /// Removes and returns all effects, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = Effect> + '_ {
         self.0.drain(..)
     }
 
-    /// Whether nothing was asked for.
+    /// Returns whether there are no effects.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// A piece of a checkpoint file. One is in flight at a time.
+/// One step in writing a checkpoint file. Only one is in flight at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckpointPart {
-    /// A new file, beside the one in force.
+    /// Create a temporary file next to the current checkpoint.
     Begin,
-    /// More bytes of it.
+    /// Append bytes to the file.
     Bytes(Bytes),
-    /// Make it durable, then put it in the place of the one in force.
+    /// Sync the file, and then atomically replace the current checkpoint with it.
     Commit,
 }
 
-/// What the leader of one group tells that of another. It may come twice or never: who waits for an answer says it again.
+/// A message between the leaders of two groups. It may be duplicated or lost, so a sender that expects a response
+/// retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupMessage {
-    /// From the metadata group: delete all streams of the basin, and never again create one.
+    /// From the metadata group: delete all streams of the basin, and never create another in it.
     DropBasin(BasinId),
-    /// To the metadata group: all streams of the basin in this group are gone, durably.
+    /// To the metadata group: this group has durably deleted all streams of the basin.
     BasinDropped(BasinId, GroupId),
 }
 
-/// Something that a group is told by another node.
+/// One or more messages from another node, each addressed to a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mail {
-    /// By another replica of it.
+    /// A message and its frames, from another replica of the group.
     Replica(GroupId, PeerMessage, Vec<Bytes>),
-    /// By another group.
+    /// A message from another group.
     Group(GroupId, GroupMessage),
-    /// By other replicas of several groups, without frames: what a node leads beats together, and is answered so.
+    /// Messages without frames for several groups. A node batches the heartbeats of all groups that it leads, and their
+    /// responses, in this way.
     Replicas(Vec<(GroupId, PeerMessage)>),
 }
 
 impl Mail {
-    /// Messages without frames that go to the same node.
+    /// Wraps messages without frames that go to the same node.
     pub(crate) fn together(mut messages: Vec<(GroupId, PeerMessage)>) -> Self {
         match messages.pop() {
             Some((group, message)) if messages.is_empty() => Self::Replica(group, message, Vec::new()),
@@ -298,7 +302,7 @@ impl Mail {
         }
     }
 
-    /// What of it is for which shard; `None` when it is for a group that no shard has.
+    /// Splits the envelope by destination shard. Returns `None` if it addresses a group that no shard holds.
     #[must_use]
     pub fn by_shard(self, shard_of: impl Fn(GroupId) -> Option<ShardId>) -> Option<Vec<(ShardId, Self)>> {
         let messages = match self {
@@ -312,7 +316,7 @@ impl Mail {
         Some(by_shard.into_iter().map(|(shard, messages)| (shard, Self::together(messages))).collect())
     }
 
-    /// Bytes of the frames in it.
+    /// Returns the total size of the frames in bytes.
     #[must_use]
     pub fn frames_bytes(&self) -> usize {
         match self {
@@ -322,15 +326,15 @@ impl Mail {
     }
 }
 
-/// Names one read of the log.
+/// The ID of a log or table read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogReadId(pub u64);
 
-/// Why a read of the log has no bytes. The text names the file and what failed.
+/// The reason why a log read failed. The text names the file and the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadFailure {
-    /// The device did not give them.
+    /// The device returned an error.
     Device(String),
-    /// The system is short of descriptors or memory: the same read may succeed soon.
+    /// The system is out of file descriptors or memory. A retry may succeed.
     NotNow(String),
 }

@@ -1,9 +1,11 @@
-//! What the payload of a batch has, plain or moved: records, and before them what few batches have, as the header's flags say.
-//! The payload's CRC covers all of it, so headers do not grow for the others.
+//! The payload of a batch frame or moved frame: optional fields, selected by the header's flags, followed by the
+//! records.
+//!
+//! Rarely used fields are in the payload, which has its own CRC, so that the frame header stays small.
 //!
 //! ```text
 //! producer    0 id u64 | 8 sequence u32 | 12 epoch u16 | 14 zeros u16       only with `FLAG_PRODUCER`
-//! records     as the payload kind says (`model::stored`)
+//! records     encoded according to the payload kind (`model::stored`)
 //! ```
 
 use std::fmt;
@@ -13,36 +15,36 @@ use model::stored::PayloadKind;
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::frame::{FLAG_COMMANDS, FLAG_PRODUCER, FLAG_SPARSE, FrameHeader, LOST, TIERED};
 
-/// The idempotent producer of a batch, as Kafka numbers them. No program writes it yet.
+/// The idempotent producer of a batch, as in Kafka. No version writes it yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Producer {
-    /// Which.
+    /// The producer ID.
     pub id: u64,
-    /// Its number for the first record.
+    /// The producer's sequence number for the first record.
     pub sequence: u32,
-    /// Its incarnation: earlier ones are fenced off.
+    /// The producer epoch, which fences earlier epochs.
     pub epoch: u16,
 }
 
-/// The payload of a batch, taken apart.
+/// The parsed prefix of a batch payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchPayload {
-    /// How the records are encoded.
+    /// The encoding of the records.
     pub kind: PayloadKind,
-    /// Who produced them, if that was said.
+    /// The producer, if the batch has one.
     pub producer: Option<Producer>,
-    /// Where in the payload they begin.
+    /// Offset of the records in the payload, in bytes.
     pub records_offset: usize,
 }
 
-/// A batch that this program cannot read, though it be intact.
+/// The reason why this version cannot read a batch whose checksums are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnknownBatch {
-    /// Its payload is of a kind that only later programs know.
+    /// The payload kind is unknown to this version, or marks a frame without records.
     PayloadKind(u8),
-    /// It has flags that only later programs know.
+    /// The frame has flags that are unknown to this version.
     Flags(u16),
-    /// Its payload has not what its flags say.
+    /// The payload does not contain the fields that its flags declare.
     Malformed,
 }
 
@@ -50,21 +52,22 @@ impl fmt::Display for UnknownBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::PayloadKind(LOST) => {
-                f.write_str("no records: they were damaged on all replicas before the tier had them")
+                f.write_str("no records, because they were corrupt on all replicas before they were uploaded to the tier")
             }
-            Self::PayloadKind(TIERED) => f.write_str("no records: they are in the tier, and this server has none"),
-            Self::PayloadKind(kind) => write!(f, "records of kind {kind}, which this version does not know"),
-            Self::Flags(flags) => write!(f, "flags {flags:#x}, which this version does not know"),
-            Self::Malformed => f.write_str("less in it than its flags say"),
+            Self::PayloadKind(TIERED) => f.write_str("no local records, because they are in the tier and this server has no tier configured"),
+            Self::PayloadKind(kind) => write!(f, "records of kind {kind}, which this version does not support"),
+            Self::Flags(flags) => write!(f, "flags {flags:#x}, which this version does not support"),
+            Self::Malformed => f.write_str("a payload that does not match its flags"),
         }
     }
 }
 
 impl BatchPayload {
-    /// Takes the payload of `frame` apart. The one place that looks at a batch's kind and flags.
+    /// Parses the payload of `frame`. This is the only place that interprets a batch's kind and flags.
     ///
     /// # Errors
-    /// When the batch has what this program does not know: whoever goes on would misread it.
+    ///
+    /// [`UnsupportedBatch`] if the batch uses an unknown feature, which the caller would misread.
     pub fn of(frame: &FrameHeader, payload: &[u8]) -> Result<Self, UnknownBatch> {
         let kind = PayloadKind::try_from(frame.payload_kind).map_err(UnknownBatch::PayloadKind)?;
         let unknown = frame.flags & !(FLAG_COMMANDS | FLAG_SPARSE | FLAG_PRODUCER);
@@ -80,7 +83,7 @@ impl BatchPayload {
 }
 
 impl Producer {
-    /// Its bytes, which go before the records.
+    /// Encodes the producer, which precedes the records in the payload.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();

@@ -1,7 +1,8 @@
-//! The catalog of a group in the tier: what the group agrees on beside records, so that whoever has only the bucket can begin again.
+//! The catalog of a group in the tier. It holds the group's applied state other than records, so that the group can be
+//! restored from the bucket alone.
 //!
 //! ```text
-//! catalog  magic "MRCATLG1" | groups u32: all data groups that there are | pieces as in a checkpoint, the last of them an end
+//! catalog  magic "MRCATLG1" | groups u32: total number of data groups | checkpoint pieces, ending with an end piece
 //! ```
 
 use bytes::Bytes;
@@ -14,10 +15,10 @@ use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
 use crate::format::place::Lsn;
 
-/// What it begins with.
+/// Returns the header of a catalog.
 #[must_use]
 pub fn begin(groups_count: usize) -> Vec<u8> {
-    let groups_count = u32::try_from(groups_count).expect("groups have 32 bits");
+    let groups_count = u32::try_from(groups_count).expect("the number of groups fits in 32 bits");
     [&MAGIC[..], &groups_count.to_le_bytes()].concat()
 }
 
@@ -42,10 +43,11 @@ pub fn summarize(catalog: &[u8]) -> Option<CatalogSummary> {
     Some(CatalogSummary { groups_count, segment_bytes, chunks: chunks(catalog).ok()? })
 }
 
-/// The number of data groups, and the pieces but for the end.
+/// Returns the number of data groups, and all pieces except the end piece.
 ///
 /// # Errors
-/// When it is damaged, or not whole.
+///
+/// If the catalog is corrupt or incomplete.
 pub fn open(catalog: &[u8]) -> Result<(u32, &[u8]), Malformed> {
     let mut r = Reader::new(catalog.strip_prefix(MAGIC).ok_or(Malformed)?);
     let groups_count = r.u32()?;
@@ -59,10 +61,11 @@ pub fn open(catalog: &[u8]) -> Result<(u32, &[u8]), Malformed> {
     }
 }
 
-/// The chunks that the group had when it was begun.
+/// Returns the chunks that the group had when the catalog was started.
 ///
 /// # Errors
-/// When it is damaged.
+///
+/// If the catalog is corrupt.
 pub fn chunks(catalog: &[u8]) -> Result<Vec<Chunk>, Malformed> {
     let (_, pieces) = open(catalog)?;
     let (mut r, mut chunks) = (Reader::new(pieces), Vec::new());

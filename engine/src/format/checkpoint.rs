@@ -1,20 +1,26 @@
-//! Checkpoint files: pieces, each with its kind and CRC, and what those have that is about the log and its groups (docs/format.md).
-//! Rows of streams are `stream::row`, basins `stream::op`, access tokens `stream::token_codec`.
+//! The checkpoint file format: a sequence of pieces, each with a kind and a CRC (docs/reference/formats.md).
+//!
+//! This module encodes the pieces that describe the log and its groups. The codecs for streams, basins and access
+//! tokens are next to their types.
 //!
 //! ```text
 //! file   magic "MRCKPT01", piece*          piece  kind u8 | payload_bytes u32 | payload_crc u32 | payload
-//! 1 head  directory_id u128, shard u16, segment_bytes u64, replay: end u64, prev_lsn u64, prev_header_crc u32, epoch u32
-//! 2 group group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32, dropped basins,
-//!         [copied u8]: 1 while another replica is being copied; 2 when one was, then the place u64 behind which the log has the group again
-//! 9 rows  group u32, applied_index u64, count u32, streams; 7 likewise, of before there were tables; 3 of before entries had
-//!         metered bytes
-//! 8 cold  left u64, (segment u64, rows u64)*: entries of segments up to `left` are in tables, and what those have
-//! 4 basins applied_index u64 (of the first of these pieces), last_id u64, count u32, basins
-//! 6 tokens count u32, access tokens; as current as the basins
-//! 10 tiered group u32, up_to u64, count u32, chunks; only where there are any
-//! 11 tiered segments  through u64: the tier has all of those up to here; count u32, (segment u64, rows u64)* of those that the log has let go
-//!         of; groups u32, (segment u64, the last entry of each group in it u64*)*
-//! 5 end   durable_lsn u64, (group u32, applied_index u64)*
+//! 1 head    directory_id u128, shard u16, segment_bytes u64,
+//!           replay: end u64, prev_lsn u64, prev_header_crc u32, epoch u32
+//! 2 group   group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32,
+//!           dropped basins, [snapshot u8]: 1 during a snapshot install; 2 after one, followed by the LSN u64
+//!           from which the group's frames in the log are valid again
+//! 9 rows    group u32, applied_index u64, count u32, streams
+//!           (legacy kinds: 7 predates tables, 3 predates metered bytes in index entries)
+//! 8 cold    last u64, (segment u64, rows u64)*: segments up to `last` are indexed in tables; live rows per segment
+//! 4 basins  applied_index u64 (of the first such piece), last_id u64, count u32, basins
+//! 6 tokens  count u32, access tokens; as current as the basins
+//! 10 tiered group u32, up_to u64, count u32, chunks; present only if the group has used the tier
+//! 11 tiered segments
+//!           through u64: all segments up to this one are in the tier;
+//!           count u32, (segment u64, rows u64)*: segments evicted from the log;
+//!           groups u32, (segment u64, last entry index of each group in it u64*)*
+//! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,42 +32,42 @@ use replication::HardState;
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::place::{LogEnd, Lsn, SegmentNo};
 
-/// What a piece that is written has.
+/// The kinds of piece that this version writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum PieceKind {
-    /// Whose checkpoint it is, and where recovery begins with it.
+    /// The identity of the log, and the position at which replay starts.
     Head = 1,
-    /// A group.
+    /// The Raft and applied state of a group.
     Group = 2,
-    /// 7 was rows of before there were tables, 3 those whose entries have no metered bytes.
+    /// Stream rows. The legacy kind 7 predates tables, and kind 3 predates metered bytes in index entries.
     Rows = 9,
-    /// What is in tables.
+    /// The segments that are indexed in tables.
     Cold = 8,
     /// Basins.
     Basins = 4,
-    /// It is whole.
+    /// Marks the checkpoint as complete.
     End = 5,
     /// Access tokens.
     Tokens = 6,
-    /// What a group has in the tier.
+    /// A group's chunks in the tier.
     Tiered = 10,
-    /// Which segments the tier has.
+    /// The segments that are in the tier.
     TieredSegments = 11,
 }
 
-/// Pieces of the file, one after the other.
+/// An encoder for a sequence of pieces.
 #[derive(Debug, Default)]
 pub struct Pieces(Vec<u8>);
 
 impl Pieces {
-    /// Those that the file begins with.
+    /// Returns an encoder for the start of a file, which begins with the magic number.
     #[must_use]
     pub fn begin() -> Self {
         Self(MAGIC.to_vec())
     }
 
-    /// Adds one.
+    /// Appends a piece.
     pub fn push(&mut self, kind: PieceKind, payload: Writer) {
         let payload = payload.finish();
         let mut w = Writer::new();
@@ -70,40 +76,42 @@ impl Pieces {
         self.0.extend_from_slice(&w.finish());
     }
 
-    /// Their bytes.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn finish(self) -> Bytes {
         Bytes::from(self.0)
     }
 }
 
-/// The pieces behind the magic; `None` when this is no checkpoint that this version knows.
+/// Returns a reader for the pieces after the magic number, or `None` if the file is not a checkpoint that this version
+/// supports.
 #[must_use]
 pub fn open(file: &[u8]) -> Option<Reader<'_>> {
     file.strip_prefix(MAGIC).map(Reader::new)
 }
 
-/// Takes the next piece: the number of its kind, and its payload, which is proved.
+/// Reads the next piece, and returns its kind and its verified payload.
 ///
 /// # Errors
-/// When it is cut off or damaged.
+///
+/// If the piece is truncated or corrupt.
 pub fn next_piece<'a>(r: &mut Reader<'a>) -> Result<(u8, &'a [u8]), Malformed> {
     let (kind, payload_bytes, crc) = (r.u8()?, r.u32()?, r.u32()?);
     let payload = r.take(payload_bytes as usize)?;
     if crc32c::crc32c(payload) == crc { Ok((kind, payload)) } else { Err(Malformed) }
 }
 
-/// Whose a checkpoint is, and where recovery begins with it.
+/// The first piece of a checkpoint: the identity of the log, and the position at which replay starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// The data directory, the shard and the size of its segments.
+    /// The data directory ID, the shard, and the segment size in bytes.
     pub whose: (u128, ShardId, u64),
-    /// Where recovery begins.
+    /// The log position at which replay starts.
     pub replay: LogEnd,
 }
 
 impl Head {
-    /// Its payload.
+    /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
         let (Self { whose: (directory_id, shard, segment_bytes), replay }, mut w) = (self, Writer::new());
@@ -112,10 +120,11 @@ impl Head {
         w
     }
 
-    /// Reads it back.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
-    /// When the bytes end before it does.
+    ///
+    /// If the payload is truncated.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let whose = (p.u128()?, ShardId(p.u16()?), p.u64()?);
@@ -124,31 +133,33 @@ impl Head {
     }
 }
 
-/// A group as a checkpoint has it.
+/// The state of a group in a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupRow {
-    /// Which.
+    /// The group's ID.
     pub id: GroupId,
-    /// The last entry that is applied.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// Its term.
+    /// The term of the last applied entry.
     pub applied_term: u64,
-    /// What the group has promised.
+    /// The group's Raft hard state.
     pub hard_state: HardState,
-    /// The last generation of stream ids.
+    /// The latest generation used for stream IDs.
     pub generation: u32,
     /// Basins that were dropped.
     pub dropped: Vec<BasinId>,
-    /// Up to here, operations may be on streams that were gone before their row was written. The end piece has it.
+    /// The applied index at the end of the checkpoint, stored in the end piece. Entries up to it may refer to streams
+    /// that were deleted before their row was written.
     pub end_index: u64,
-    /// Some of its streams lack records: they were being copied from another replica.
+    /// True if a snapshot install was in progress, so that some streams are missing records.
     pub is_partial: bool,
-    /// What extents before this place have of it counts for nothing: another replica was copied since. 0 when that lies before the replay.
+    /// The group's frames before this LSN are void, because a snapshot has been installed since. 0 if that position
+    /// precedes the start of replay.
     pub begins: Lsn,
 }
 
 impl GroupRow {
-    /// Of a group in which nothing has happened yet.
+    /// Returns the row of a new, empty group.
     #[must_use]
     pub const fn new(id: GroupId) -> Self {
         Self {
@@ -164,7 +175,7 @@ impl GroupRow {
         }
     }
 
-    /// Its payload.
+    /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
         let HardState { term, vote, commit } = self.hard_state;
@@ -175,7 +186,7 @@ impl GroupRow {
         for basin in &self.dropped {
             w.u64(basin.0);
         }
-        // Only where there are other replicas: without it older programs read it, too.
+        // This field occurs only in a cluster, so older versions can still read a single node's checkpoint.
         if self.is_partial {
             w.u8(1);
         } else if self.begins > Lsn(0) {
@@ -184,10 +195,11 @@ impl GroupRow {
         w
     }
 
-    /// Reads it back.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
-    /// When the bytes end before it does.
+    ///
+    /// If the payload is truncated or invalid.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let id = GroupId(p.u32()?);
@@ -215,17 +227,17 @@ impl GroupRow {
     }
 }
 
-/// What is in tables: entries of segments up to `left`, and so many live rows point into each.
+/// The cold segments, whose index entries have moved from memory to tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColdSegments {
-    /// The last segment whose entries have left memory.
+    /// The last cold segment.
     pub left: SegmentNo,
-    /// Rows by segment.
+    /// The number of live table rows that point into each segment.
     pub rows: BTreeMap<SegmentNo, u64>,
 }
 
 impl ColdSegments {
-    /// The payload.
+    /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
         let mut w = Writer::new();
@@ -236,10 +248,11 @@ impl ColdSegments {
         w
     }
 
-    /// Reads it back.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
-    /// When the bytes end within a field.
+    ///
+    /// If the payload ends within a field.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let mut cold = Self { left: SegmentNo(p.u64()?), rows: BTreeMap::new() };
@@ -250,23 +263,23 @@ impl ColdSegments {
     }
 }
 
-/// Which segments the tier has.
+/// The upload state of a log's segments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TieredSegments {
-    /// All of those up to here.
+    /// All segments up to this number are in the tier.
     pub through: u64,
-    /// Those that the log has let go of, and the rows that point into them.
+    /// The segments that have been evicted from the log, each with the number of rows that point into it.
     pub elsewhere: BTreeMap<SegmentNo, u64>,
-    /// Of those behind, the last entry of each group that is in it, as far as known.
+    /// For each later segment, the index of each group's last entry in it, as far as that is known.
     pub ends: BTreeMap<SegmentNo, Box<[u64]>>,
 }
 
 impl TieredSegments {
-    /// The payload.
+    /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
         let mut w = Writer::new();
-        w.u64(self.through).u32(u32::try_from(self.elsewhere.len()).expect("segments are far fewer"));
+        w.u64(self.through).u32(u32::try_from(self.elsewhere.len()).expect("the number of segments fits in 32 bits"));
         for (segment, rows_count) in &self.elsewhere {
             w.u64(segment.0).u64(*rows_count);
         }
@@ -281,10 +294,11 @@ impl TieredSegments {
         w
     }
 
-    /// Reads it back.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
-    /// When the bytes end within a field.
+    ///
+    /// If the payload ends within a field.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let mut segments = Self { through: p.u64()?, ..Self::default() };
@@ -300,17 +314,17 @@ impl TieredSegments {
     }
 }
 
-/// What a checkpoint ends with.
+/// The last piece of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End {
-    /// Everything before it was durable when the checkpoint was made.
+    /// The log was durable up to this position when the checkpoint was written.
     pub durable_lsn: Lsn,
-    /// The last entry of each group that was applied then.
+    /// The applied index of each group at that time.
     pub applied: Vec<(GroupId, u64)>,
 }
 
 impl End {
-    /// Its payload.
+    /// Encodes the payload of the piece.
     #[must_use]
     pub fn encode(&self) -> Writer {
         let mut w = Writer::new();
@@ -321,10 +335,11 @@ impl End {
         w
     }
 
-    /// Reads it back.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
-    /// When the bytes end within a field.
+    ///
+    /// If the payload ends within a field.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let mut end = Self { durable_lsn: Lsn(p.u64()?), applied: Vec::new() };

@@ -1,4 +1,4 @@
-//! What a group keeps of a chunk in the tier.
+//! The encoding of the metadata that a group keeps for each of its chunks in the tier.
 //!
 //! ```text
 //! chunk  term u64 | number u32 | bytes u64 | frames_bytes u32 | tail_bytes u32 | first arrival u32 | last arrival u32
@@ -8,24 +8,24 @@ use tiering::{Chunk, ChunkId};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
-/// Writes it.
+/// Encodes one chunk.
 pub(crate) fn put_chunk(w: &mut Writer, chunk: &Chunk) {
     let Chunk { id: ChunkId { term, number }, bytes, frames_bytes, tail_bytes, arrived_s: (first_s, last_s) } = *chunk;
     w.u64(term).u32(number).u64(bytes).u32(frames_bytes).u32(tail_bytes).u32(first_s).u32(last_s);
 }
 
-/// Writes all that a group has.
+/// Encodes a list of chunks, preceded by its length.
 pub(crate) fn put_chunks(w: &mut Writer, chunks: &[Chunk]) {
     w.u32(u32::try_from(chunks.len()).expect("fewer than four billion chunks"));
     chunks.iter().for_each(|chunk| put_chunk(w, chunk));
 }
 
-/// Reads them back.
+/// Decodes a list of chunks.
 pub(crate) fn get_chunks(r: &mut Reader<'_>) -> Result<Vec<Chunk>, Malformed> {
     (0..r.u32()?).map(|_| get_chunk(r)).collect()
 }
 
-/// Reads one back.
+/// Decodes one chunk.
 pub(crate) fn get_chunk(r: &mut Reader<'_>) -> Result<Chunk, Malformed> {
     let id = ChunkId { term: r.u64()?, number: r.u32()? };
     Ok(Chunk { id, bytes: r.u64()?, frames_bytes: r.u32()?, tail_bytes: r.u32()?, arrived_s: (r.u32()?, r.u32()?) })

@@ -1,102 +1,104 @@
-//! Fixed-width little-endian fields, written and read in order. A short or damaged input is an error, never a panic.
+//! Sequential encoding and decoding of little-endian fields. Truncated or corrupt input returns an error and never
+//! panics.
 
-/// Writes fields one after the other.
+/// An encoder that appends fields to a buffer.
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
-/// The input ended before the field, or holds what no writer writes.
+/// The input is truncated or contains an invalid value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed;
 
 impl Writer {
-    /// Starts with no field.
+    /// Returns an empty encoder.
     #[must_use]
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// One byte.
+    /// Writes a `u8`.
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.0.push(value);
         self
     }
 
-    /// Two bytes.
+    /// Writes a `u16`.
     pub fn u16(&mut self, value: u16) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// Four bytes.
+    /// Writes a `u32`.
     pub fn u32(&mut self, value: u32) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// Eight bytes.
+    /// Writes a `u64`.
     pub fn u64(&mut self, value: u64) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// Sixteen bytes.
+    /// Writes a `u128`.
     pub fn u128(&mut self, value: u128) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// A byte that says whether there is a value, then eight bytes.
+    /// Writes a presence byte followed by a `u64`.
     pub fn option_u64(&mut self, value: Option<u64>) -> &mut Self {
         self.u8(u8::from(value.is_some())).u64(value.unwrap_or(0))
     }
 
-    /// Four bytes of length, then the bytes.
+    /// Writes a `u32` length followed by the bytes.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.u32(u32::try_from(bytes.len()).expect("names and rows are far below 4 GiB"));
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// The bytes alone; the reader knows how many.
+    /// Writes bytes without a length prefix.
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// Bytes written so far.
+    /// Returns the number of bytes written.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nothing was written.
+    /// Returns whether nothing has been written.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All that was written.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// Reads fields one after the other.
+/// A decoder that reads fields from a byte slice.
 #[derive(Debug, Clone, Copy)]
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Starts at the first field of `bytes`.
+    /// Returns a decoder at the start of `bytes`.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    /// So many bytes.
+    /// Reads `len` bytes.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
         let (head, rest) = self.0.split_at_checked(len).ok_or(Malformed)?;
         self.0 = rest;
@@ -107,50 +109,56 @@ impl<'a> Reader<'a> {
         self.take(N)?.try_into().map_err(|_| Malformed)
     }
 
-    /// One byte.
+    /// Reads a `u8`.
     ///
     /// # Errors
-    /// When the input has ended; so for all the others.
+    ///
+    /// If the input is truncated.
     pub fn u8(&mut self) -> Result<u8, Malformed> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Two bytes.
+    /// Reads a `u16`.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn u16(&mut self) -> Result<u16, Malformed> {
         Ok(u16::from_le_bytes(self.array()?))
     }
 
-    /// Four bytes.
+    /// Reads a `u32`.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn u32(&mut self) -> Result<u32, Malformed> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
-    /// Eight bytes.
+    /// Reads a `u64`.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn u64(&mut self) -> Result<u64, Malformed> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// Sixteen bytes.
+    /// Reads a `u128`.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn u128(&mut self) -> Result<u128, Malformed> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
-    /// A byte that says whether there is a value, then eight bytes.
+    /// Reads a presence byte followed by a `u64`.
     ///
     /// # Errors
-    /// When the input has ended or the byte is neither 0 nor 1.
+    ///
+    /// If the input is truncated, or the presence byte is neither 0 nor 1.
     pub fn option_u64(&mut self) -> Result<Option<u64>, Malformed> {
         let some = self.u8()?;
         let value = self.u64()?;
@@ -161,30 +169,32 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Four bytes of length, then the bytes.
+    /// Reads a `u32` length followed by that many bytes.
     ///
     /// # Errors
-    /// When the input has ended.
+    ///
+    /// If the input is truncated.
     pub fn bytes(&mut self) -> Result<&'a [u8], Malformed> {
         let len = self.u32()?;
         self.take(len as usize)
     }
 
-    /// Bytes that are UTF-8.
+    /// Reads a length-prefixed UTF-8 string.
     ///
     /// # Errors
-    /// When the input has ended or is not UTF-8.
+    ///
+    /// If the input is truncated or is not UTF-8.
     pub fn str(&mut self) -> Result<&'a str, Malformed> {
         std::str::from_utf8(self.bytes()?).map_err(|_| Malformed)
     }
 
-    /// Bytes not read yet.
+    /// Returns the unread bytes.
     #[must_use]
     pub const fn rest(&self) -> &'a [u8] {
         self.0
     }
 
-    /// Whether everything was read.
+    /// Returns whether all input has been read.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()

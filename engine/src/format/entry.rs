@@ -1,31 +1,33 @@
-//! What the frames of consensus hold: entries and promises of a group (docs/format.md).
+//! The payloads of Raft frames: log entries and hard state (docs/reference/formats.md).
 //!
 //! ```text
-//! entry       0 term u64 | 8 index u64 | 16 frames_count u32 | 20 frames_bytes u32 | 24 frames_crc u32 (over their headers)
-//!             the empty entry of a new leader ends at 16
-//! of format 1 0 term u64 | 8 index u64 | 16 u32, 16 | 20 extent u64 | 28 frames_count u32 | 32 frames_crc u32
-//!             the empty entry of a new leader ends at 20, with 0 at 16
-//! hard state  0 term u64 | 8 vote u64 | 16 commit u64
+//! entry           0 term u64 | 8 index u64 | 16 frames_count u32 | 20 frames_bytes u32
+//!                 24 frames_crc u32 (over the frame headers)
+//!                 the no-op entry of a new leader ends at 16
+//! format 1 entry  0 term u64 | 8 index u64 | 16 u32, 16 | 20 extent u64 | 28 frames_count u32 | 32 frames_crc u32
+//!                 the no-op entry of a new leader ends at 20, with 0 at 16
+//! hard state      0 term u64 | 8 vote u64 | 16 commit u64
 //! ```
-//! The length of an entry tells its format.
+//!
+//! The length of an entry determines its format.
 
 use replication::{DESCRIPTOR_BYTES, Descriptor, HardState};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
-/// An entry: which, and what it covers.
+/// The payload of an entry frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryPayload {
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// The frames of its group before it in the extent; `None` when it covers none.
+    /// The group's preceding frames in the extent that the entry covers, or `None` for a no-op entry.
     pub descriptor: Option<Descriptor>,
 }
 
 impl EntryPayload {
-    /// Its bytes.
+    /// Encodes the payload in the current format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
@@ -36,10 +38,11 @@ impl EntryPayload {
         w.finish()
     }
 
-    /// Reads it back, of either format.
+    /// Decodes a payload of either format.
     ///
     /// # Errors
-    /// When the bytes are not what [`EntryPayload::encode`] writes, or wrote in format 1.
+    ///
+    /// If the bytes are not a valid entry in the current format or in format 1.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(payload);
         let (term, index) = (r.u64()?, r.u64()?);
@@ -52,7 +55,8 @@ impl EntryPayload {
     }
 }
 
-/// It named the place of the extent on the node that proposed it, which says nothing to anybody else, and no bytes.
+/// Decodes a format 1 descriptor. It has no byte count, and its extent position is ignored because that was valid only
+/// on the proposing node.
 fn descriptor_of_format_1(bytes: &[u8]) -> Result<Option<Descriptor>, Malformed> {
     if bytes.is_empty() {
         return Ok(None);
@@ -63,7 +67,7 @@ fn descriptor_of_format_1(bytes: &[u8]) -> Result<Option<Descriptor>, Malformed>
     if r.is_empty() { Ok(Some(descriptor)) } else { Err(Malformed) }
 }
 
-/// The bytes of a group's promises.
+/// Encodes a group's hard state.
 #[must_use]
 pub fn encode_hard_state(HardState { term, vote, commit }: HardState) -> Vec<u8> {
     let mut w = Writer::new();
@@ -71,10 +75,11 @@ pub fn encode_hard_state(HardState { term, vote, commit }: HardState) -> Vec<u8>
     w.finish()
 }
 
-/// Reads them back.
+/// Decodes a group's hard state.
 ///
 /// # Errors
-/// When the bytes are not what [`encode_hard_state`] writes.
+///
+/// If the bytes were not produced by [`encode_hard_state`].
 pub fn decode_hard_state(payload: &[u8]) -> Result<HardState, Malformed> {
     let mut r = Reader::new(payload);
     let hard_state = HardState { term: r.u64()?, vote: r.u64()?, commit: r.u64()? };
@@ -82,7 +87,7 @@ pub fn decode_hard_state(payload: &[u8]) -> Result<HardState, Malformed> {
 }
 
 const EMPTY_ENTRY_BYTES: usize = 16;
-/// Bytes of an entry that covers frames.
+/// Size in bytes of an entry that covers frames.
 pub(crate) const ENTRY_BYTES: usize = EMPTY_ENTRY_BYTES + DESCRIPTOR_BYTES;
-/// Bytes of a group's promises.
+/// Size in bytes of an encoded hard state.
 pub(crate) const HARD_STATE_BYTES: usize = 24;

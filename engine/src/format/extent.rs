@@ -1,13 +1,17 @@
-//! Extents: one group commit, one write. A header, frames, zeros up to the next 4 KiB (docs/format.md).
+//! The extent format. An extent is one group commit and one write: a header, frames, and zero padding to a multiple of
+//! 4 KiB (docs/reference/formats.md).
 //!
 //! ```text
 //!  0 magic "MXT1" | 4 header_crc u32 (over bytes 8..64) | 8 epoch u32 | 12 flags u32
 //! 16 lsn u64 | 24 prev_lsn u64 | 32 durable_lsn u64
 //! 40 frames_bytes u32 | 44 frames_count u32 | 48 frames_crc u32 | 52 prev_header_crc u32 | 56 written_ms u64
 //! ```
-//! `frames_crc` runs over the frames' headers, each of which covers its payload. `prev_lsn` and `prev_header_crc` chain
-//! the extents, so that a stale one is never taken for a continuation. `durable_lsn` says which earlier extents were
-//! durable when this one was built: a bad extent below it is corrupt, one at or above it may be torn.
+//!
+//! `frames_crc` covers the frame headers, each of which contains the checksum of its payload. `prev_lsn` and
+//! `prev_header_crc` chain the extents, so that a stale extent is never mistaken for a continuation.
+//!
+//! `durable_lsn` records how much of the log was durable when this extent was built. An invalid extent below that
+//! position is corrupt, while one at or above it may be a torn write.
 
 use model::mutation::planted;
 
@@ -17,28 +21,28 @@ use crate::format::place::{LogEnd, Lsn, round_up};
 /// The header of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExtentHeader {
-    /// Counts the starts of the shard; grows with each.
+    /// A counter that increases each time the shard starts.
     pub epoch: u32,
-    /// Where the extent is.
+    /// The position of the extent.
     pub lsn: Lsn,
-    /// Where the extent before it is; 0 for the first ever.
+    /// The position of the previous extent, or 0 for the first extent of the log.
     pub prev_lsn: Lsn,
-    /// Everything before this place was durable when the extent was built.
+    /// The log was durable up to this position when the extent was built.
     pub durable_lsn: Lsn,
-    /// Bytes of all frames.
+    /// Total size of the frames in bytes.
     pub frames_bytes: u32,
-    /// How many frames.
+    /// Number of frames.
     pub frames_count: u32,
     /// CRC-32C over the frames' headers in order.
     pub frames_crc: u32,
-    /// `header_crc` of the extent before; 0 for the first ever.
+    /// The `header_crc` of the previous extent, or 0 for the first extent of the log.
     pub prev_header_crc: u32,
-    /// When it was built, in milliseconds since the Unix epoch.
+    /// Time at which the extent was built, in milliseconds since the Unix epoch.
     pub written_ms: u64,
 }
 
 impl ExtentHeader {
-    /// The header of an extent that goes to the end of the log. What it says of its frames is filled in when it is sealed.
+    /// Returns the header of an extent at the end of `log`. The frame fields are filled in when the extent is sealed.
     #[must_use]
     pub const fn at(log: LogEnd, durable_lsn: Lsn, written_ms: u64) -> Self {
         Self {
@@ -54,25 +58,25 @@ impl ExtentHeader {
         }
     }
 
-    /// Bytes the extent takes in the log.
+    /// Returns the size of the extent in the log, including padding.
     #[must_use]
     pub const fn extent_bytes(&self) -> usize {
         round_up(EXTENT_HEADER_BYTES + self.frames_bytes as usize)
     }
 
-    /// The first place behind the extent.
+    /// Returns the position just after the extent.
     #[must_use]
     pub const fn end(&self) -> Lsn {
         Lsn(self.lsn.0 + self.extent_bytes() as u64)
     }
 
-    /// Where the log goes on behind it; `crc` is that of this header.
+    /// Returns the end of the log after this extent. `crc` is the checksum of this header.
     #[must_use]
     pub const fn log_end(&self, crc: u32) -> LogEnd {
         LogEnd { end: self.end(), prev_lsn: self.lsn, prev_header_crc: crc, epoch: self.epoch }
     }
 
-    /// Its bytes, and the CRC in them that the next extent repeats.
+    /// Encodes the header. Also returns its CRC, which the next extent stores.
     #[must_use]
     pub fn encode(&self) -> ([u8; EXTENT_HEADER_BYTES], u32) {
         let mut out = [0; EXTENT_HEADER_BYTES];
@@ -91,7 +95,8 @@ impl ExtentHeader {
         (out, crc)
     }
 
-    /// Reads the header at the start of `bytes`, with its CRC; `None` when there is no intact header.
+    /// Decodes the header at the start of `bytes`, and returns it with its CRC. Returns `None` if there is no valid
+    /// header.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<(Self, u32)> {
         let bytes = bytes.first_chunk::<EXTENT_HEADER_BYTES>()?;
@@ -116,22 +121,23 @@ impl ExtentHeader {
     }
 }
 
-/// What is wrong with an extent's frames.
+/// The reason why an extent's frames fail verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadExtent {
-    /// It is longer than what is left of the segment.
+    /// The extent extends past the end of the segment.
     CutOff,
-    /// A frame's header or payload does not match its CRC, or the frames are not the header's.
+    /// A frame's header or payload fails its CRC, or the frames do not match the extent header.
     Frames,
 }
 
-/// A frame whose every byte was proved: its header, its payload, and where in the extent it is.
+/// A frame whose checksums have been verified: its header, its payload and its offset in the extent.
 pub type ProvedFrame<'a> = (FrameHeader, &'a [u8], usize);
 
-/// Proves an extent's frames against `header` and hands out each with its payload and its offset in the extent.
+/// Verifies an extent's frames against `header`, and returns them.
 ///
 /// # Errors
-/// When any byte of a frame is not what was written.
+///
+/// If the extent is truncated or any frame is corrupt.
 pub fn prove_frames<'a>(header: &ExtentHeader, extent: &'a [u8]) -> Result<Vec<ProvedFrame<'a>>, BadExtent> {
     let end = EXTENT_HEADER_BYTES + header.frames_bytes as usize;
     let bytes = extent.get(..end).ok_or(BadExtent::CutOff)?;
@@ -142,7 +148,7 @@ pub fn prove_frames<'a>(header: &ExtentHeader, extent: &'a [u8]) -> Result<Vec<P
     Ok(frames)
 }
 
-/// Proves the frames that lie in `bytes` from `at` to the end, and hands them out with the CRC over their headers.
+/// Verifies the frames in `bytes` from offset `at` to the end. Returns them with the CRC of their headers.
 pub(crate) fn prove_from(bytes: &[u8], mut at: usize) -> Result<(Vec<ProvedFrame<'_>>, u32), BadExtent> {
     let (mut frames, mut crc) = (Vec::new(), 0);
     while at < bytes.len() {
@@ -158,7 +164,7 @@ pub(crate) fn prove_from(bytes: &[u8], mut at: usize) -> Result<(Vec<ProvedFrame
     Ok((frames, crc))
 }
 
-/// Bytes of an extent's header.
+/// Size of an extent header in bytes.
 pub const EXTENT_HEADER_BYTES: usize = 64;
 const MAGIC: &[u8; 4] = b"MXT1";
 const _: () = assert!(MAGIC[0] == EXTENT_MAGIC_FIRST);

@@ -1,37 +1,40 @@
-//! Frames: what an extent is made of. A header of 64 bytes, then its payload (docs/format.md).
+//! The frame format. An extent consists of frames, each with a 64-byte header and a payload
+//! (docs/reference/formats.md).
 //!
 //! ```text
 //!  0 kind u8 | 1 payload_kind u8 | 2 flags u16 | 4 payload_bytes u32 | 8 group u32 | 12 payload_crc u32
 //! 16 stream u64 | 24 first_seq_num u64 | 32 first_timestamp u64 | 40 last_timestamp u64
 //! 48 numbers_count u32 | 52 metered_bytes u32 | 56 arrived_s u32 | 60 header_crc u32 (over bytes 0..60)
 //! ```
-//! A frame can be read and proved on its own, so a read of one stream need not read its neighbours' payloads. It names no
-//! place, so that another log can have it byte for byte. What few frames have lies behind the header: `format::batch`.
+//!
+//! A frame can be read and verified on its own, so a read of one stream skips the payloads of other streams. A frame
+//! contains no log position, so every replica stores identical bytes (ADR 0013). Rarely used fields are in the payload
+//! (see `BatchPayload`).
 
 use model::mutation::planted;
 use model::stored::PayloadKind;
 use model::{GroupId, Position, StreamId};
 
-/// What a frame holds.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameKind {
     /// Records of one stream.
     Batch,
-    /// A change of the group's state other than records: `stream::op`, `metadata`.
+    /// A change to the group's state other than records, such as a stream, basin or token operation.
     Control,
-    /// The raft entry that covers all earlier frames of its group in this extent.
+    /// The Raft entry that covers the preceding frames of its group in this extent.
     Entry,
-    /// A group's raft promises.
+    /// A group's Raft hard state.
     HardState,
-    /// Records of one stream that were written before, and lie elsewhere in this log under the same numbers.
+    /// Records of one stream that were written earlier, and exist elsewhere in this log with the same sequence numbers.
     Moved,
-    /// Something that only later programs know. It is as intact as any other frame, so it must not be taken for a torn end of
-    /// the log and cut off: recovery refuses. 6 is kept for *hosted* (docs/format.md).
+    /// A kind from a newer version. The frame is intact, so recovery fails instead of truncating it as a torn write.
+    /// Kind 6 is reserved for *hosted* frames (docs/reference/formats.md).
     Unknown(u8),
 }
 
 impl FrameKind {
-    /// Its first byte.
+    /// Returns the first byte of the frame header.
     const fn byte(self) -> u8 {
         match self {
             Self::Batch => 1,
@@ -55,61 +58,64 @@ impl FrameKind {
     }
 }
 
-/// The payload has fence or trim commands in it.
+/// The payload contains fence or trim commands.
 pub const FLAG_COMMANDS: u16 = 1;
-/// Some of the numbers have no record any more: those were compacted away, in moved frames only; or they have none at all: [`FrameHeader::gap`].
+/// Some sequence numbers have no record. Either compaction removed them (moved frames only), or the frame has no
+/// records at all ([`FrameHeader::gap`]).
 pub const FLAG_SPARSE: u16 = 2;
-/// Who produced the records stands before them: `format::batch`.
+/// A `Producer` precedes the records in the payload.
 pub const FLAG_PRODUCER: u16 = 4;
 
-/// The payload kind of a frame without records: those were damaged on all replicas. Only chunks have it.
+/// The payload kind of a frame whose records were corrupt on all replicas. It has no records, and occurs only in
+/// chunks.
 pub const LOST: u8 = u8::MAX;
 
-/// The payload kind of a moved frame without records: those are in the tier, and this one holds their place in the log of a replica that never had them.
+/// The payload kind of a placeholder: a moved frame without records, in the log of a replica that has those records
+/// only in the tier.
 pub const TIERED: u8 = u8::MAX - 1;
 
 /// The header of a frame. Fields that a kind does not use are 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// What it holds.
+    /// The type of the payload.
     pub kind: FrameKind,
-    /// How a batch's records are encoded (`model::stored::PayloadKind`), or [`LOST`], or [`TIERED`].
+    /// The encoding of a batch's records (`model::stored::PayloadKind`), or [`LOST`] or [`TIERED`].
     pub payload_kind: u8,
-    /// [`FLAG_COMMANDS`], [`FLAG_SPARSE`], [`FLAG_PRODUCER`].
+    /// A combination of [`FLAG_COMMANDS`], [`FLAG_SPARSE`] and [`FLAG_PRODUCER`].
     pub flags: u16,
-    /// Bytes behind the header.
+    /// Size of the payload in bytes.
     pub payload_bytes: u32,
-    /// Whose frame it is.
+    /// The group to which the frame belongs.
     pub group: GroupId,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
     /// Batch: the stream.
     pub stream: StreamId,
-    /// Batch: the number of the first record.
+    /// Batch: the sequence number of the first record.
     pub first_seq_num: u64,
     /// Batch: the first record's timestamp.
     pub first_timestamp: u64,
     /// Batch: the last record's timestamp.
     pub last_timestamp: u64,
-    /// Batch: numbers that it takes. So many records, unless it has [`FLAG_SPARSE`].
+    /// Batch: the count of sequence numbers covered. It equals the number of records unless [`FLAG_SPARSE`] is set.
     pub numbers_count: u32,
-    /// Batch: metered size of the records.
+    /// Batch: the metered size of the records in bytes.
     pub metered_bytes: u32,
-    /// Batch: when it arrived, in seconds since the Unix epoch.
+    /// Batch: the arrival time, in seconds since the Unix epoch.
     pub arrived_s: u32,
 }
 
-/// Why bytes are no frame header.
+/// The reason why bytes do not decode as a frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotAFrame {
-    /// The frames of the extent have ended here: padding, or the next extent.
+    /// There are no more frames. The bytes are padding or the next extent.
     End,
-    /// Damaged, or cut off.
+    /// The header is corrupt or truncated.
     Damaged,
 }
 
 impl FrameHeader {
-    /// A header with nothing in it but its kind and group.
+    /// Returns a header with the given kind and group, and all other fields zero.
     #[must_use]
     pub const fn new(kind: FrameKind, group: GroupId) -> Self {
         Self {
@@ -129,10 +135,12 @@ impl FrameHeader {
         }
     }
 
-    /// The same of a stream, for the numbers from `first` up to `end`, without their records: `payload_kind` says why.
+    /// Returns a header that covers a stream's sequence numbers from `first` to `end` without records. `payload_kind`
+    /// gives the reason.
     ///
     /// # Panics
-    /// When there are more than four billion of them.
+    ///
+    /// If the range has more than `u32::MAX` sequence numbers.
     #[must_use]
     pub fn without_records(self, payload_kind: u8, stream: StreamId, (first, end): (Position, Position)) -> Self {
         Self {
@@ -141,48 +149,49 @@ impl FrameHeader {
             first_seq_num: first.seq_num,
             first_timestamp: first.timestamp,
             last_timestamp: end.timestamp,
-            numbers_count: u32::try_from(end.seq_num - first.seq_num).expect("a row has far fewer"),
+            numbers_count: u32::try_from(end.seq_num - first.seq_num).expect("the range of an index row fits in 32 bits"),
             ..self
         }
     }
 
-    /// The same for numbers that no record has, and none ever will: readers pass over them.
+    /// Returns the header of a gap: sequence numbers that will never have records. Readers skip them.
     #[must_use]
     pub fn gap(self, stream: StreamId, numbers: (Position, Position)) -> Self {
         Self { flags: FLAG_SPARSE, ..self.without_records(PayloadKind::Sequenced as u8, stream, numbers) }
     }
 
-    /// Whether it is such a one.
+    /// Returns whether the frame is a gap.
     #[must_use]
     pub const fn is_gap(&self) -> bool {
         self.payload_kind == PayloadKind::Sequenced as u8 && self.flags == FLAG_SPARSE && self.payload_bytes == 0
     }
 
-    /// The number behind those that it takes: where the stream's next frame begins.
+    /// Returns the sequence number at which the stream's next frame starts.
     #[must_use]
     pub fn end_seq_num(&self) -> u64 {
         self.first_seq_num + u64::from(self.numbers_count)
     }
 
-    /// Whether a batch is nothing but a record for each number, encoded as this program does: all that it writes is.
+    /// Returns whether the batch has one record per sequence number, in the default encoding and without optional
+    /// fields. This version appends only such batches.
     #[must_use]
     pub const fn is_plain(&self) -> bool {
         self.payload_kind == PayloadKind::Sequenced as u8 && self.flags & !FLAG_COMMANDS == 0
     }
 
-    /// Whether it holds the place of records that are in the tier.
+    /// Returns whether the frame is a placeholder for records in the tier.
     #[must_use]
     pub const fn is_tiered(&self) -> bool {
         matches!(self.kind, FrameKind::Moved) && self.payload_kind == TIERED && self.payload_bytes == 0
     }
 
-    /// Bytes of header and payload.
+    /// Returns the size of the header and payload in bytes.
     #[must_use]
     pub const fn frame_bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.payload_bytes as usize
     }
 
-    /// Its bytes.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0; FRAME_HEADER_BYTES];
@@ -204,12 +213,13 @@ impl FrameHeader {
         out
     }
 
-    /// Reads the header at the start of `bytes`.
+    /// Decodes the header at the start of `bytes`.
     ///
     /// # Errors
-    /// [`NotAFrame`] tells an ordinary end from damage.
+    ///
+    /// [`FrameDecodeError`], which distinguishes the end of the frames from corruption.
     pub fn decode(bytes: &[u8]) -> Result<Self, NotAFrame> {
-        // Fewer bytes than a header can only be padding: extents end on whole blocks.
+        // Extents end on a block boundary, so padding can be shorter than a header.
         let Some(kind) = bytes.first() else { return Err(NotAFrame::End) };
         let kind = match *kind {
             0 | EXTENT_MAGIC_FIRST => return Err(NotAFrame::End),
@@ -240,7 +250,7 @@ impl FrameHeader {
     }
 }
 
-/// Bytes of a frame's header.
+/// Size of a frame header in bytes.
 pub const FRAME_HEADER_BYTES: usize = 64;
-/// An extent's first byte, which no frame kind has.
+/// The first byte of an extent header, which no frame kind uses.
 pub(crate) const EXTENT_MAGIC_FIRST: u8 = b'M';

@@ -1,7 +1,7 @@
-//! What is on disks: files that earlier programs wrote, in tests/fixtures, read to the last field and written again.
+//! Golden tests of the on-disk formats. They decode every field of the files in tests/fixtures, and encode them again.
 //!
-//! `format-1` is cut out of the data directory in tests/format, which version 0.1.0 wrote. `format-2` was made from
-//! docs/format.md, without the engine.
+//! `format-1` was extracted from the data directory in tests/format, which version 0.1.0 wrote. `format-2` was built
+//! from docs/reference/formats.md, without the engine.
 
 use bytes::Bytes;
 use model::{BasinId, GroupId, ShardId, StreamId};
@@ -21,11 +21,11 @@ const DIRECTORY_ID: u128 = 0x9846_1b08_3c8f_bb7a_48e6_e5d9_bbd7_88c3;
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 fn extent(bytes: &'static [u8]) -> (ExtentHeader, Vec<ProvedFrame<'static>>) {
-    let (header, crc) = ExtentHeader::decode(bytes).expect("it is intact");
+    let (header, crc) = ExtentHeader::decode(bytes).expect("the header is valid");
     assert_eq!(header.encode(), (*bytes.first_chunk().expect("a header"), crc));
-    let frames = prove_frames(&header, bytes).expect("they are intact");
+    let frames = prove_frames(&header, bytes).expect("the frames are valid");
     for (frame, _, offset) in &frames {
-        assert!(bytes[*offset..].starts_with(&frame.encode()), "{frame:?} is written as it was read");
+        assert!(bytes[*offset..].starts_with(&frame.encode()), "{frame:?} re-encodes to the same bytes");
     }
     (header, frames)
 }
@@ -74,7 +74,7 @@ fn records_of_format_1_and_their_entry() {
     };
     assert_eq!((*batch, batch.end_seq_num()), (expected, 2));
     let records: Vec<_> = model::stored::StoredRecords::new(&Bytes::from_static(records))
-        .map(|record| record.map(|r| (r.position.seq_num, r.metered_bytes)).expect("it is one"))
+        .map(|record| record.map(|r| (r.position.seq_num, r.metered_bytes)).expect("the record is valid"))
         .collect();
     assert_eq!(records, [(0, 22), (1, 8)]);
     let descriptor = Some(Descriptor { frames_count: 1, frames_bytes: 0, frames_crc: 0x4867_4bc7 });
@@ -117,10 +117,10 @@ fn promises_and_first_entries_of_format_1() {
 
 #[test]
 fn a_checkpoint_of_format_1() {
-    let mut pieces = open(include_bytes!("../../tests/fixtures/format-1/checkpoint.bin")).expect("it is one");
+    let mut pieces = open(include_bytes!("../../tests/fixtures/format-1/checkpoint.bin")).expect("the magic number is valid");
     let (mut kinds, mut groups, mut end) = (Vec::new(), Vec::new(), None);
     while !pieces.is_empty() {
-        let (kind, payload) = next_piece(&mut pieces).expect("it is intact");
+        let (kind, payload) = next_piece(&mut pieces).expect("the piece is valid");
         kinds.push(kind);
         match kind {
             1 => {
@@ -131,7 +131,7 @@ fn a_checkpoint_of_format_1() {
             }
             2 => {
                 let group = GroupRow::decode(payload).expect("a group");
-                assert_eq!(group.encode().finish(), payload, "written as it was read");
+                assert_eq!(group.encode().finish(), payload, "the row re-encodes to the same bytes");
                 groups.push((group.id.0, group.applied_index, group.generation));
             }
             5 => end = Some(End::decode(payload).expect("an end")),
@@ -160,11 +160,11 @@ fn a_segment_of_format_2() {
     assert!(header.encode().starts_with(bytes));
 }
 
-/// Bodies and numbers of a batch's records.
+/// Returns the sequence numbers of a batch's records.
 fn records(frame: &FrameHeader, payload: &[u8]) -> Vec<u64> {
-    let offset = BatchPayload::of(frame, payload).expect("it is known").records_offset;
+    let offset = BatchPayload::of(frame, payload).expect("the batch is supported").records_offset;
     let records = model::stored::StoredRecords::new(&payload[offset..]);
-    records.map(|record| record.map(|r| r.position.seq_num).expect("it is one")).collect()
+    records.map(|record| record.map(|r| r.position.seq_num).expect("the record is valid")).collect()
 }
 
 #[test]

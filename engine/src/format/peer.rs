@@ -1,16 +1,19 @@
-//! What nodes tell each other about a group. Frames travel beside it: those of all entries in it, or records that were asked for.
+//! Messages between the replicas of a group. Frames are sent alongside a message: those of its entries, or the
+//! requested records.
 //!
 //! ```text
-//! kind u8: 1 to 9 are `replication::Message`
-//! 16 wants rows      from cursor                       17 rows     from cursor, has next u8, [next cursor], applied_index u64,
-//!                                                                  pieces of a checkpoint
-//! 18 wants records   stream u64, from_seq_num u64      19 records  likewise: those from there on are in the frames beside it
-//! 20 wants places    likewise: frames without records will do for what is in the tier
-//! 21 fetch ranges    count u16, (stream u64, from_seq_num u64, end_seq_num u64)*                    since protocol 7
-//! 22 ranges          first: stream u64, from_seq_num u64; count u16, unavailable: likewise*         since protocol 7
-//! 32 health report   see `format/health.rs`; since peer protocol 7
-//! cursor  1 start | 2 basins, behind name bytes (empty: all) | 3 tokens, behind id bytes (empty: all) | 4 streams, from place u64
-//!         | 5 chunks, index u64, position u64                                                       since protocol 7
+//! kind u8: 1 to 12 are `replication::Message`
+//! 16 fetch rows       from cursor
+//! 17 rows             from cursor, has next u8, [next cursor], applied_index u64, checkpoint pieces
+//! 18 fetch records    stream u64, from_seq_num u64
+//! 19 records          the same fields; the accompanying frames hold the records from that position
+//! 20 fetch records or placeholders
+//!                     the same fields; frames without records suffice for data in the tier
+//! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*                   since protocol 7
+//! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*   since protocol 7
+//! 32 health report    see `HealthReport`                                                            since protocol 7
+//! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
+//!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64 (since protocol 7)
 //! ```
 
 use bytes::Bytes;
@@ -23,39 +26,41 @@ use crate::format::health::HealthReport;
 /// A message to the replica of a group on another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// Their consensus.
+    /// A Raft message.
     Consensus(Message),
-    /// What a replica copies that lacks more than any log still has.
+    /// Part of a snapshot transfer, for a replica that is behind the retained log.
     Copy(Copy),
     /// The health of the sender.
     Health(HealthReport),
 }
 
-/// Questions and answers of a replica that copies what its group agrees on. An answer names its question: it may come late, or twice.
+/// A request or response of a snapshot transfer. A response identifies its request, because it may be delayed or
+/// duplicated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Copy {
-    /// What is there from here on?
+    /// Requests the page of group state that starts at this cursor.
     WantsRows(Cursor),
-    /// This.
+    /// The response to [`SnapshotMessage::FetchRows`].
     Rows {
-        /// The question.
+        /// The cursor of the request.
         from: Cursor,
-        /// Where it goes on; `None` is the end.
+        /// The cursor of the next page, or `None` after the last page.
         next: Option<Cursor>,
-        /// It is what entries up to this one have left; what is missing in it was gone by then.
+        /// The applied index at which the page was read. Anything absent from the page had been deleted by then.
         applied_index: u64,
-        /// Pieces as in a checkpoint.
+        /// The page, encoded as checkpoint pieces.
         pieces: Bytes,
     },
-    /// Which records has this stream from this number on?
+    /// Requests the records of a stream, starting at this sequence number.
     WantsRecords(StreamId, u64),
-    /// Likewise; of those that are in the tier it is enough to know.
+    /// Like [`SnapshotMessage::FetchRecords`], but placeholders suffice for records that are in the tier.
     WantsPlaces(StreamId, u64),
-    /// These, in the frames. None: it is not there any more, or has none, or does not begin there.
+    /// The response to a request for records, which are in the accompanying frames. There are no frames if the stream
+    /// no longer exists, has no records, or does not start at that position.
     Records(StreamId, u64),
     /// Requests the records of 1 to [`RANGES_MAX`] streams. Placeholders suffice for records that are in the tier.
     FetchRanges(Vec<RecordRange>),
-    /// The response to [`Copy::FetchRanges`]. Its frames cover a prefix of each range, which may be empty.
+    /// The response to [`SnapshotMessage::FetchRanges`]. Its frames cover a prefix of each range, which may be empty.
     Ranges {
         /// The start of the first range of the request.
         first: (StreamId, u64),
@@ -75,21 +80,21 @@ pub struct RecordRange {
     pub end: u64,
 }
 
-/// The most ranges in one request.
+/// Maximum number of ranges in one request.
 pub const RANGES_MAX: usize = 256;
 
-/// How far the copy of a group has come.
+/// A position in a snapshot transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cursor {
-    /// The group itself is next.
+    /// The group's own state.
     Start,
-    /// Basins behind this one.
+    /// The basins after this name.
     Basins(Option<BasinName>),
-    /// Access tokens behind this one.
+    /// The access tokens after this ID.
     Tokens(Option<TokenId>),
-    /// Streams from this place on.
+    /// The streams from this slot of the stream catalog.
     Streams(u64),
-    /// The same as [`Cursor::Start`], with one page of the chunk list instead of all of it.
+    /// The same as [`SnapshotCursor::Start`], with one page of the chunk list instead of all of it.
     Chunks {
         /// The applied index at which the list was taken. Ignored on the first page, which takes a new list.
         index: u64,
@@ -151,7 +156,7 @@ impl PeerMessage {
         }))
     }
 
-    /// Its bytes.
+    /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
@@ -185,10 +190,11 @@ impl PeerMessage {
         w.finish()
     }
 
-    /// Reads it back.
+    /// Decodes a message.
     ///
     /// # Errors
-    /// When the bytes are no message of this version.
+    ///
+    /// If the bytes are not a valid message of this version.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let copy = match r.u8()? {

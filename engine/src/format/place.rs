@@ -1,80 +1,80 @@
-//! Places in the log: segment number times segment size, plus an offset.
+//! Log sequence numbers (LSNs), which are byte positions in a shard's log, and their mapping to segments.
 
-/// A place in the log: segment number times segment size, plus the offset in the segment. Grows for ever.
+/// A position in the log: the segment number times the segment size, plus the offset in the segment. LSNs never wrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// This many bytes further on, in the same segment.
+    /// Returns the position `bytes` further on, which must be in the same segment.
     #[must_use]
     pub const fn plus(self, bytes: u64) -> Self {
         Self(self.0 + bytes)
     }
 }
 
-/// Numbers a segment in the order of use; never given twice. Counts from 1.
+/// The sequence number of a segment. Numbers start at 1 and are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentNo(pub u64);
 
-/// Size of a segment, which makes places of the log out of segments and offsets.
+/// The mapping between LSNs and segment offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Geometry {
-    /// Bytes of a segment file, its header included.
+    /// Size of a segment file in bytes, including its header.
     pub segment_bytes: u64,
 }
 
 impl Geometry {
-    /// The segment that holds `lsn`.
+    /// Returns the segment that contains `lsn`.
     #[must_use]
     pub const fn segment(&self, lsn: Lsn) -> SegmentNo {
         SegmentNo(lsn.0 / self.segment_bytes)
     }
 
-    /// Where in its segment `lsn` is, in bytes.
+    /// Returns the offset of `lsn` in its segment, in bytes.
     #[must_use]
     pub const fn offset(&self, lsn: Lsn) -> u64 {
         lsn.0 % self.segment_bytes
     }
 
-    /// Whether the places of `segment` have numbers. Names of files may say any number.
+    /// Returns whether the LSNs of `segment` fit in 64 bits. A file name can contain any number.
     #[must_use]
     pub const fn holds(&self, segment: SegmentNo) -> bool {
         segment.0 < u64::MAX / self.segment_bytes - SEGMENTS_BEHIND
     }
 
-    /// The first extent of `segment`, behind its header. Must be one that the geometry holds, as for all that follow.
+    /// Returns the position of the first extent of `segment`, after its header. The segment must be addressable.
     #[must_use]
     pub const fn start(&self, segment: SegmentNo) -> Lsn {
         Lsn(segment.0 * self.segment_bytes + BLOCK_BYTES as u64)
     }
 
-    /// The first byte behind `segment`.
+    /// Returns the position just after `segment`. The segment must be addressable.
     #[must_use]
     pub const fn end(&self, segment: SegmentNo) -> Lsn {
         Lsn((segment.0 + 1) * self.segment_bytes)
     }
 }
 
-/// Where a log goes on: behind what extent, and in which epoch.
+/// The end of a log, with the data needed to chain the next extent to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogEnd {
-    /// The first free place; of a new log, the place where segment 1 will begin.
+    /// The first free position. For a new log, this is where segment 1 starts.
     pub end: Lsn,
-    /// The last extent; 0 when there is none.
+    /// The position of the last extent, or 0 if there is none.
     pub prev_lsn: Lsn,
-    /// CRC of its header; 0 when there is none.
+    /// The header CRC of the last extent, or 0 if there is none.
     pub prev_header_crc: u32,
-    /// The epoch to write in.
+    /// The epoch of the next extent.
     pub epoch: u32,
 }
 
-/// Offsets, lengths and addresses of all IO are multiples of this: the physical block of today's devices.
+/// Alignment of the offsets, lengths and buffer addresses of all I/O. It is the physical block size of current devices.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Room for looking a little beyond any segment without a place that overflows.
+/// Number of segments that must fit after an addressable one, so that looking ahead cannot overflow an LSN.
 const SEGMENTS_BEHIND: u64 = 4;
 
-/// `bytes` rounded up to whole blocks.
+/// Rounds `bytes` up to a multiple of the block size.
 #[must_use]
 pub const fn round_up(bytes: usize) -> usize {
     bytes.div_ceil(BLOCK_BYTES) * BLOCK_BYTES

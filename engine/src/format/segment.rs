@@ -1,4 +1,5 @@
-//! The first block of a segment file: whose it is and which one (docs/format.md).
+//! The segment header: the first block of a segment file, which identifies the segment and its log
+//! (docs/reference/formats.md).
 //!
 //! ```text
 //! 0 magic "MRSEGMT1" | 8 crc u32 (over bytes 12..64) | 12 format u32 | 16 directory_id u128
@@ -15,21 +16,21 @@ use crate::format::place::{BLOCK_BYTES, SegmentNo};
 /// A segment's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// The data directory it belongs to.
+    /// The ID of the data directory that owns the segment.
     pub directory_id: u128,
-    /// The shard it belongs to.
+    /// The shard that owns the segment.
     pub shard: ShardId,
-    /// Which segment it is.
+    /// The segment's number.
     pub segment: SegmentNo,
-    /// Size of the file.
+    /// Size of the file in bytes.
     pub segment_bytes: u64,
-    /// No frame in it is of an earlier format. Frames say by themselves how they are to be read; this tells when none of an
-    /// earlier one is left.
+    /// The oldest format of any frame in the segment. Frames are self-describing, so this serves only to determine when
+    /// no data of an older format remains.
     pub format: u32,
 }
 
 impl SegmentHeader {
-    /// Its block.
+    /// Encodes the header as one block.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![0; BLOCK_BYTES];
@@ -44,7 +45,7 @@ impl SegmentHeader {
         Bytes::from(out)
     }
 
-    /// Reads it back; `None` when the block is damaged or of a version we do not know.
+    /// Decodes a header. Returns `None` if the block is corrupt or has an unknown format.
     #[must_use]
     pub fn decode(block: &[u8]) -> Option<Self> {
         let head = block.get(..64)?;

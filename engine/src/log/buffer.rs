@@ -1,7 +1,7 @@
-//! Aligned memory for direct IO, and a pool of it.
+//! Aligned buffers for direct I/O, and a pool of them.
 //!
-//! A buffer becomes a `Bytes` once it is written; when the last reader on any thread lets go of it, the memory goes
-//! back to the pool it came from.
+//! A filled buffer is wrapped in a `Bytes`. When the last reference is dropped, on any thread, the memory returns to
+//! its pool.
 #![allow(unsafe_code)]
 
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error};
@@ -13,15 +13,15 @@ use crossbeam_queue::ArrayQueue;
 
 use crate::log::{BLOCK_BYTES, round_up};
 
-/// Memory that begins at a multiple of 4 KiB and is whole blocks long.
+/// A buffer whose address and length are multiples of 4 KiB.
 pub struct AlignedBuf {
-    /// Invariant: allocated with [`layout`]`(capacity)`, initialised all over, owned by this alone.
+    /// Invariant: allocated with [`layout`]`(capacity)`, fully initialised, and exclusively owned.
     ptr: NonNull<u8>,
     capacity: usize,
     home: Option<Arc<BufferPool>>,
 }
 
-// SAFETY: the buffer owns its memory alone and has no thread-bound state; a shared reference only reads.
+// SAFETY: the buffer owns its memory exclusively and has no thread-bound state. A shared reference only reads.
 unsafe impl Send for AlignedBuf {}
 // SAFETY: as above; there is no interior mutability.
 unsafe impl Sync for AlignedBuf {}
@@ -31,10 +31,11 @@ fn layout(capacity: usize) -> Layout {
 }
 
 impl AlignedBuf {
-    /// Zeroed memory of at least `bytes` bytes, rounded up to whole blocks.
+    /// Allocates at least `bytes` zeroed bytes, rounded up to whole blocks.
     ///
     /// # Panics
-    /// When `bytes` is 0.
+    ///
+    /// If `bytes` is 0.
     #[must_use]
     pub fn zeroed(bytes: usize) -> Self {
         assert!(bytes > 0, "an empty buffer cannot be allocated");
@@ -45,10 +46,11 @@ impl AlignedBuf {
         Self { ptr, capacity, home: None }
     }
 
-    /// Aligned memory that holds a copy of `bytes`, and zeros up to the end of its last block.
+    /// Allocates a copy of `bytes`, padded with zeros to whole blocks.
     ///
     /// # Panics
-    /// When `bytes` is empty.
+    ///
+    /// If `bytes` is empty.
     #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Self {
         assert!(!bytes.is_empty(), "an empty buffer cannot be allocated");
@@ -56,7 +58,8 @@ impl AlignedBuf {
         // SAFETY: the layout has a size above 0.
         let raw = unsafe { alloc(layout(capacity)) };
         let Some(ptr) = NonNull::new(raw) else { handle_alloc_error(layout(capacity)) };
-        // SAFETY: the new memory is `capacity` bytes long and nobody else's. Both together initialise all of it.
+        // SAFETY: the new allocation is `capacity` bytes long and not shared. The two writes together initialise all of
+        // it.
         unsafe {
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), ptr.as_ptr(), bytes.len());
             ptr.add(bytes.len()).write_bytes(0, capacity - bytes.len());
@@ -64,20 +67,20 @@ impl AlignedBuf {
         Self { ptr, capacity, home: None }
     }
 
-    /// Bytes it holds.
+    /// Returns the size of the buffer in bytes.
     #[must_use]
     pub const fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// All of it.
+    /// Returns the whole buffer.
     #[must_use]
     pub const fn as_slice(&self) -> &[u8] {
-        // SAFETY: by the invariant of `ptr`, `capacity` initialised bytes are there for as long as `self` is.
+        // SAFETY: by the invariant of `ptr`, `capacity` initialised bytes are valid for the lifetime of `self`.
         unsafe { std::slice::from_raw_parts(self.ptr.as_ptr(), self.capacity) }
     }
 
-    /// All of it, to write.
+    /// Returns the whole buffer mutably.
     #[must_use]
     pub const fn as_mut_slice(&mut self) -> &mut [u8] {
         // SAFETY: as in `as_slice`, and `&mut self` makes it exclusive.
@@ -101,16 +104,16 @@ impl Drop for AlignedBuf {
     fn drop(&mut self) {
         if let Some(home) = self.home.take() {
             let memory = Self { ptr: self.ptr, capacity: self.capacity, home: None };
-            // A full pool gives the memory back as an error; it is freed there, by the same drop without a home.
+            // A full pool returns the buffer as an error. Dropping that buffer frees it, because it has no pool.
             drop(home.free.push(memory));
             return;
         }
-        // SAFETY: by the invariant of `ptr` this is the layout it was allocated with, and nobody else has it.
+        // SAFETY: by the invariant of `ptr`, the memory was allocated with this layout and is not shared.
         unsafe { dealloc(self.ptr.as_ptr(), layout(self.capacity)) }
     }
 }
 
-/// Buffers of one size, kept for the next extent. Holds at most as many as it was made for; more are freed.
+/// A bounded pool of equally sized buffers. A buffer that is returned to a full pool is freed.
 #[derive(Debug)]
 pub struct BufferPool {
     free: ArrayQueue<AlignedBuf>,
@@ -118,13 +121,13 @@ pub struct BufferPool {
 }
 
 impl BufferPool {
-    /// A pool that keeps up to `buffers_max` buffers of `buffer_bytes`.
+    /// Returns a pool that keeps up to `buffers_max` buffers of `buffer_bytes` each.
     #[must_use]
     pub fn new(buffer_bytes: usize, buffers_max: usize) -> Arc<Self> {
         Arc::new(Self { free: ArrayQueue::new(buffers_max), buffer_bytes })
     }
 
-    /// A buffer with whatever bytes its last user left.
+    /// Returns a buffer, which may still contain the data of its previous use.
     #[must_use]
     pub fn take(self: &Arc<Self>) -> AlignedBuf {
         let mut buf = self.free.pop().unwrap_or_else(|| AlignedBuf::zeroed(self.buffer_bytes));
@@ -169,6 +172,6 @@ mod tests {
         assert_eq!(again.as_slice().as_ptr() as usize, address);
         let (extra, more) = (pool.take(), pool.take());
         drop((again, extra, more));
-        assert_eq!(pool.free.len(), 1, "the pool keeps no more than it was made for");
+        assert_eq!(pool.free.len(), 1, "the pool does not exceed its capacity");
     }
 }

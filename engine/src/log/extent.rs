@@ -1,4 +1,4 @@
-//! The extent that is being filled: frames gather in memory until it is sealed.
+//! The open extent, which collects the frames of the next group commit in memory until it is sealed.
 
 use std::sync::Arc;
 
@@ -10,29 +10,30 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::format::place::{LogEnd, round_up};
 use crate::log::buffer::{AlignedBuf, BufferPool};
 
-/// The extent that is being filled. Memory only.
+/// An extent that is being filled in memory.
 #[derive(Debug)]
 pub struct OpenExtent {
     buf: AlignedBuf,
-    /// Bytes used, the header's room included.
+    /// Bytes used, including the space reserved for the header.
     len: usize,
     frames_count: u32,
     frames_crc: u32,
 }
 
-/// A frame that was put into the open extent.
+/// A frame that has been added to the open extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PutFrame {
-    /// Where in the extent its header is.
+    /// Offset of the frame's header in the extent, in bytes.
     pub offset: u32,
     /// The header as written, with payload length and CRC.
     pub header: FrameHeader,
-    /// The header's bytes, for a descriptor's CRC.
+    /// The encoded header, for a descriptor's CRC.
     pub encoded: [u8; FRAME_HEADER_BYTES],
 }
 
 impl PutFrame {
-    /// Has the entry with this descriptor cover the frame, behind those that it covers already. Returns the frame's bytes.
+    /// Adds the frame to an entry's descriptor, after the frames that it already covers. Returns the frame's size in
+    /// bytes.
     pub fn cover(&self, entry: &mut Descriptor) -> u32 {
         let frame_bytes = u32::try_from(self.header.frame_bytes()).expect("an extent is a few MiB");
         entry.frames_count += 1;
@@ -43,47 +44,48 @@ impl PutFrame {
 }
 
 impl OpenExtent {
-    /// An extent without frames in a buffer of the pool.
+    /// Returns an empty extent in a buffer from `pool`.
     #[must_use]
     pub fn new(pool: &Arc<BufferPool>) -> Self {
         Self { buf: pool.take(), len: EXTENT_HEADER_BYTES, frames_count: 0, frames_crc: 0 }
     }
 
-    /// Whether it has no frame.
+    /// Returns whether the extent has no frames.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.frames_count == 0
     }
 
-    /// Bytes used.
+    /// Returns the bytes used, including the header.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether a frame with this payload fits.
+    /// Returns whether a frame with a payload of this size fits.
     #[must_use]
     pub const fn has_room_for(&self, payload_bytes_max: usize) -> bool {
         self.len + FRAME_HEADER_BYTES + payload_bytes_max <= self.buf.capacity()
     }
 
-    /// Bytes of frames that an extent without any has room for.
+    /// Returns the bytes of frames that fit in an empty extent.
     #[must_use]
     pub const fn frames_bytes_max(&self) -> usize {
         self.buf.capacity() - EXTENT_HEADER_BYTES
     }
 
-    /// Adds a frame; `write` puts at most `payload_bytes_max` bytes into what it is given and says how many.
+    /// Adds a frame. `write` fills a buffer of `payload_bytes_max` bytes, and returns the number of bytes that it used.
     ///
     /// # Panics
-    /// When there is no room: see [`OpenExtent::has_room_for`].
+    ///
+    /// If the frame does not fit. See [`OpenExtent::has_space_for`].
     pub fn put(
         &mut self,
         mut header: FrameHeader,
         payload_bytes_max: usize,
         write: impl FnOnce(&mut [u8]) -> usize,
     ) -> PutFrame {
-        assert!(self.has_room_for(payload_bytes_max), "the caller closes a full extent first");
+        assert!(self.has_room_for(payload_bytes_max), "the caller seals a full extent first");
         let offset = self.len;
         let start = offset + FRAME_HEADER_BYTES;
         let room = &mut self.buf.as_mut_slice()[start..start + payload_bytes_max];
@@ -98,7 +100,7 @@ impl OpenExtent {
         PutFrame { offset: u32::try_from(offset).expect("an extent is a few MiB"), header, encoded }
     }
 
-    /// Adds a frame with these bytes.
+    /// Adds a frame with the given payload.
     pub fn put_bytes(&mut self, header: FrameHeader, payload: &[u8]) -> PutFrame {
         self.put(header, payload.len(), |room| {
             room.copy_from_slice(payload);
@@ -106,18 +108,19 @@ impl OpenExtent {
         })
     }
 
-    /// Adds frames as they are, from another log. Returns where the first begins.
+    /// Adds encoded frames from another log unchanged, and returns the offset of the first.
     ///
     /// # Panics
-    /// When there is no room, or they are no frames: they were proved when they came.
+    ///
+    /// If the frames do not fit or are invalid. They must have been verified on receipt.
     pub fn put_frames(&mut self, frames: &[u8]) -> u32 {
         let (offset, end) = (self.len, self.len + frames.len());
-        assert!(end <= self.buf.capacity(), "the caller closes a full extent first");
+        assert!(end <= self.buf.capacity(), "the caller seals a full extent first");
         self.buf.as_mut_slice()[offset..end].copy_from_slice(frames);
         self.len = end;
         let mut at = 0;
         while at < frames.len() {
-            let header = FrameHeader::decode(&frames[at..]).expect("proved");
+            let header = FrameHeader::decode(&frames[at..]).expect("the frames were verified on receipt");
             self.frames_crc = crc32c::crc32c_append(self.frames_crc, &frames[at..at + FRAME_HEADER_BYTES]);
             self.frames_count += 1;
             at += header.frame_bytes();
@@ -125,13 +128,13 @@ impl OpenExtent {
         u32::try_from(offset).expect("an extent is a few MiB")
     }
 
-    /// Bytes the extent would take in the log as it stands.
+    /// Returns the size that the extent would have in the log, including padding.
     #[must_use]
     pub const fn extent_bytes(&self) -> usize {
         round_up(self.len)
     }
 
-    /// Writes the header and hands out the whole extent, and where the log goes on behind it.
+    /// Writes the header, and returns the encoded extent and the new end of the log.
     #[must_use]
     pub fn seal(mut self, mut header: ExtentHeader) -> (Bytes, LogEnd) {
         header.frames_bytes = u32::try_from(self.len - EXTENT_HEADER_BYTES).expect("an extent is a few MiB");
@@ -142,7 +145,7 @@ impl OpenExtent {
         let end = round_up(self.len);
         let bytes = self.buf.as_mut_slice();
         bytes[..EXTENT_HEADER_BYTES].copy_from_slice(&encoded);
-        // A small extent must not keep a large buffer from the pool for as long as readers may want it.
+        // Copy a small extent, so that its readers do not pin a large pooled buffer.
         if end <= COPY_BYTES_MAX {
             return (Bytes::from_owner(AlignedBuf::copy_of(&bytes[..self.len])), log);
         }
@@ -151,5 +154,5 @@ impl OpenExtent {
     }
 }
 
-/// Up to this size a sealed extent is copied into memory of its own size.
+/// A sealed extent of at most this size is copied to a buffer of its own.
 pub(crate) const COPY_BYTES_MAX: usize = 256 << 10;

@@ -1,8 +1,9 @@
-//! Recovery: walks the extents behind a checkpoint and tells a torn end from damage (docs/format.md, "Recovery").
+//! The log scan of crash recovery. It replays the extents after a checkpoint, and distinguishes a torn write from
+//! corruption (docs/reference/formats.md).
 //!
-//! After Alagappan et al., "Protocol-Aware Recovery" (FAST '18): cutting a log at the first bad checksum can drop what
-//! was acknowledged. So a bad extent at place x is *torn*, and cut, only if nothing says that x was ever durable; it is
-//! *corrupt* if a later extent says `durable_lsn > x`, or the checkpoint does.
+//! Truncating a log at the first bad checksum can drop acknowledged data (Alagappan et al., "Protocol-Aware Recovery",
+//! FAST '18). An invalid extent at position x is therefore *torn*, and truncated, only if there is no evidence that x
+//! was ever durable. It is *corrupt* if a later extent or the checkpoint records `durable_lsn > x`.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,53 +19,54 @@ use crate::format::segment::SegmentHeader;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 
-/// The bytes of a shard's log as they are found at start.
+/// Read access to a shard's files as they are at startup.
 pub trait LogImage {
-    /// The segment files that exist, in any order.
+    /// Returns the existing segments, in any order.
     fn segments(&self) -> Vec<SegmentNo>;
-    /// All bytes of one of them.
+    /// Returns all bytes of a segment.
     fn bytes(&self, segment: SegmentNo) -> &[u8];
-    /// How many bytes it has.
+    /// Returns the length of a segment in bytes.
     fn len(&self, segment: SegmentNo) -> u64 {
         self.bytes(segment).len() as u64
     }
-    /// Those bytes of `range` that it has: all that recovery looks at it takes from here. An image over files reads only
-    /// these, gives less when the disk does, and refuses the start afterwards.
+    /// Returns the bytes of `range` that exist in the segment. Recovery reads segments only through this method. A
+    /// file-backed image loads only this range. On a read error it returns fewer bytes, and fails startup afterwards.
     fn part(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
         let bytes = self.bytes(segment);
         let within = |offset: u64| usize::try_from(offset).map_or(bytes.len(), |offset| offset.min(bytes.len()));
         bytes.get(within(range.start)..within(range.end)).unwrap_or(&[])
     }
-    /// A copy of the checkpoint in force.
+    /// Returns one copy of the current checkpoint.
     fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]>;
-    /// Where it begins: enough to tell which of two is the newer.
+    /// Returns a prefix of a checkpoint copy that suffices to determine which copy is newer.
     fn checkpoint_head(&self, copy: CheckpointCopy) -> Option<&[u8]> {
         self.checkpoint(copy)
     }
-    /// The list of tables in force.
+    /// Returns the current table list.
     fn tables(&self) -> Option<&[u8]> {
         None
     }
-    /// The end of a table that is listed: what lies behind its blocks. Empty when there is no such file, or a shorter one.
+    /// Returns the bytes that follow the data blocks of a listed table. The result is empty if the file is missing or
+    /// too short.
     fn table_tail(&self, _info: &TableInfo) -> &[u8] {
         &[]
     }
 }
 
-/// Which of the two copies of a checkpoint. They are the same, but for a crash between their taking effect.
+/// One of the two copies of a checkpoint. They are identical unless a crash occurred between their renames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointCopy {
-    /// The one that programs before there were two know.
+    /// The first copy, which is the only one that older versions read.
     First,
-    /// The other.
+    /// The second copy.
     Second,
 }
 
 impl CheckpointCopy {
-    /// Both.
+    /// Both copies.
     pub const ALL: [Self; 2] = [Self::First, Self::Second];
 
-    /// The other one.
+    /// Returns the other copy.
     #[must_use]
     pub const fn other(self) -> Self {
         match self {
@@ -73,7 +75,7 @@ impl CheckpointCopy {
         }
     }
 
-    /// In a word.
+    /// Returns the name used in messages.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -83,44 +85,44 @@ impl CheckpointCopy {
     }
 }
 
-/// An extent whose every byte was proved.
+/// An extent whose checksums have all been verified.
 #[derive(Debug)]
 pub struct ProvedExtent<'a> {
-    /// Its header.
+    /// The extent's header.
     pub header: ExtentHeader,
-    /// Its frames.
+    /// The extent's frames.
     pub frames: Vec<ProvedFrame<'a>>,
 }
 
-/// Where a scan ended.
+/// The result of a log scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanEnd {
-    /// Where to go on, in a new epoch.
+    /// The position at which writing resumes, with a new epoch.
     pub log: LogEnd,
-    /// Bytes of the extents that were handed out.
+    /// Total size of the visited extents in bytes.
     pub bytes: u64,
-    /// Extents that were handed out.
+    /// Number of visited extents.
     pub extents_count: u64,
-    /// Extents beyond the end that were written in part or out of order, and never acknowledged.
+    /// Number of extents beyond the end that were written partly or out of order, and never acknowledged.
     pub torn_count: u64,
 }
 
-/// An extent that was durable and is damaged.
+/// A corrupt extent that is known to have been durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// Its segment.
+    /// The segment that contains the extent.
     pub segment: SegmentNo,
-    /// Its offset in the segment's file, in bytes.
+    /// Offset of the extent in the segment file, in bytes.
     pub offset: u64,
-    /// Its place.
+    /// The position of the extent.
     pub lsn: Lsn,
-    /// Where the whole extents before it end: in the segment before, if that had no room for it.
+    /// The end of the preceding valid extents. It is in the previous segment if the corrupt extent did not fit there.
     pub behind: Lsn,
-    /// How we know that it was durable.
+    /// The evidence that the extent was durable, for the error message.
     pub proof: String,
-    /// There is no such file, or it is not of this log.
+    /// True if the segment file is missing or belongs to another log.
     pub is_missing: bool,
-    /// Streams whose frames in it can still be told, with their group.
+    /// The streams, with their groups, whose frame headers in the extent are still readable.
     pub streams: Vec<(GroupId, StreamId)>,
 }
 
@@ -130,23 +132,24 @@ impl fmt::Display for Damage {
             let Self { segment, lsn, proof, .. } = self;
             return write!(
                 f,
-                "segment {:016x}.seg is missing or damaged from its start (lsn {}); {proof}",
+                "segment {:016x}.seg is missing or its header is corrupt (lsn {}); {proof}",
                 segment.0, lsn.0
             );
         }
         write!(
             f,
-            "extent at offset {} of segment {:016x}.seg (lsn {}) is damaged; {}",
+            "extent at offset {} of segment {:016x}.seg (lsn {}) is corrupt; {}",
             self.offset, self.segment.0, self.lsn.0, self.proof
         )
     }
 }
 
-/// Walks the extents of `image` from `from`, hands each to `visit`, and finds the end.
-/// `durable_lsn` is what the checkpoint knows to be durable.
+/// Passes each extent of `image`, starting at `from`, to `visit`, and finds the end of the log. `durable_lsn` is the
+/// durable position recorded in the checkpoint.
 ///
 /// # Errors
-/// When an extent that was durable is damaged.
+///
+/// [`Corruption`] if an extent that was durable is invalid.
 pub fn scan<'a>(
     image: &'a dyn LogImage,
     geometry: Geometry,
@@ -166,29 +169,31 @@ pub fn scan<'a>(
     let beyond = scanner.beyond(&at);
     end.torn_count = beyond.torn_count;
     let proof = if let Some(later) = beyond.says_durable {
-        Some(format!("the extent at lsn {} was written after this one was durable", later.0))
+        Some(format!("this is not a torn write, because the later extent at lsn {} records it as durable", later.0))
     } else if planted!(at.end < durable_lsn, CheckpointDurableIgnored => false) {
-        Some("the checkpoint was written after this one was durable".into())
+        Some("this is not a torn write, because the checkpoint records it as durable".into())
     } else {
         None
     };
     if let Some(proof) = proof.filter(|_| !Mutation::CorruptionCut.is_on()) {
         return Err(scanner.damage(&at, beyond.first, proof));
     }
-    // The epoch grows past every epoch that may still be found behind the end. Only damage that its CRC did not tell
-    // names the largest; the chain of CRCs still tells stale extents then.
+    // The new epoch must exceed every epoch that may still exist beyond the end. It can saturate only through
+    // corruption that the CRC missed, and then the CRC chain still identifies stale extents.
     let grows = u32::from(!Mutation::EpochStays.is_on());
     end.log = LogEnd { epoch: at.epoch.max(beyond.epoch_max).saturating_add(grows), ..at };
     Ok(end)
 }
 
-/// Where the log goes on behind a damage, as the first whole extent there says. None when there is none.
+/// Returns the position at which the log resumes after a corruption, based on the first valid extent after it. Returns
+/// `None` if there is none.
 #[must_use]
 pub fn resume(image: &dyn LogImage, geometry: Geometry, damage: &Damage) -> Option<LogEnd> {
     let scanner = Scanner::new(image, geometry);
     scanner.places_behind(damage.lsn.plus(BLOCK_BYTES as u64), LOOK_AHEAD_BYTES).find_map(|lsn| {
         let (header, _) = ExtentHeader::decode(scanner.at(lsn, BLOCK_BYTES))?;
-        // One of an earlier life of the file names another place, and one that a crash tore off follows an extent before the damage.
+        // An extent from an earlier use of the file has a different LSN. An extent orphaned by a crash chains to one
+        // before the corruption.
         let is_next = header.lsn == lsn && header.prev_lsn >= damage.lsn;
         prove_frames(&header, scanner.at(lsn, header.extent_bytes())).ok().filter(|_| is_next)?;
         let ExtentHeader { prev_lsn, prev_header_crc, epoch, .. } = header;
@@ -202,13 +207,13 @@ struct Scanner<'a> {
     segments: Vec<SegmentNo>,
 }
 
-/// What lies behind the end of the chain.
+/// The findings beyond the end of the extent chain.
 #[derive(Default)]
 struct Beyond {
     torn_count: u64,
     epoch_max: u32,
     says_durable: Option<Lsn>,
-    /// The first header that is of this life of the log.
+    /// The first header whose epoch is not older than the end of the chain.
     first: Option<ExtentHeader>,
 }
 
@@ -222,7 +227,7 @@ impl<'a> Scanner<'a> {
         self.segments.contains(&segment)
     }
 
-    /// The bytes at `lsn`, at most so many and at most to the end of the segment.
+    /// Returns at most `bytes_max` bytes at `lsn`, up to the end of the segment.
     fn at(&self, lsn: Lsn, bytes_max: usize) -> &'a [u8] {
         let segment = self.geometry.segment(lsn);
         if !self.has(segment) {
@@ -232,13 +237,13 @@ impl<'a> Scanner<'a> {
         self.image.part(segment, offset..offset.saturating_add(bytes_max as u64))
     }
 
-    /// The extent that continues the chain: right behind, or at the start of the next segment.
+    /// Returns the extent that continues the chain, either directly after `at` or at the start of the next segment.
     fn next(&self, at: &LogEnd) -> Option<(ProvedExtent<'a>, u32)> {
         self.continuation(at, at.end).or_else(|| self.continuation(at, self.next_segment(at.end)))
     }
 
     fn next_segment(&self, lsn: Lsn) -> Lsn {
-        // A full segment ends where the next begins, so its end already belongs to the next.
+        // The end LSN of a full segment already belongs to the next segment, so use the preceding byte.
         let last = self.geometry.segment(Lsn(lsn.0.saturating_sub(1)));
         self.geometry.start(SegmentNo(last.0 + 1))
     }
@@ -255,14 +260,14 @@ impl<'a> Scanner<'a> {
         Some((ProvedExtent { header, frames }, crc))
     }
 
-    /// Looks for extents behind the end: in this segment and the next within the window, and at the start of every later
-    /// one, since a segment that is missing may hide what is behind it.
+    /// Searches for extents beyond the end of the chain: within the lookahead window of this segment and the next, and
+    /// at the start of every later segment, because a missing segment may hide later data.
     fn beyond(&self, at: &LogEnd) -> Beyond {
         let mut beyond = Beyond { epoch_max: at.epoch, ..Beyond::default() };
         let ahead_bytes = planted!(LOOK_AHEAD_BYTES, LookAheadShort => BLOCK_BYTES as u64);
         for place in self.places_behind(at.end, ahead_bytes) {
             let Some((header, _)) = ExtentHeader::decode(self.at(place, BLOCK_BYTES)) else { continue };
-            // Extents of an earlier life of the file name another place.
+            // An extent from an earlier use of the file has a different LSN.
             if header.lsn != place {
                 continue;
             }
@@ -278,7 +283,7 @@ impl<'a> Scanner<'a> {
         beyond
     }
 
-    /// Where extents may begin from `lsn` on, in order.
+    /// Returns, in order, the positions from `lsn` onwards at which to look for an extent.
     fn places_behind(&self, lsn: Lsn, ahead_bytes: u64) -> impl Iterator<Item = Lsn> {
         let next = self.next_segment(lsn);
         let here = lsn.0..next.0.min(lsn.0 + ahead_bytes);
@@ -289,8 +294,10 @@ impl<'a> Scanner<'a> {
         here.step_by(BLOCK_BYTES).chain(there.step_by(BLOCK_BYTES)).chain(later).map(Lsn)
     }
 
-    /// Where the extent behind `at` must have been: there, unless the first header behind it says that it was at the start of the
-    /// next segment, or that one is missing and the place was never written.
+    /// Returns the position of the corrupt extent that follows `at`.
+    ///
+    /// It is `at.end`, unless the first later header shows that the extent was at the start of the next segment, or the
+    /// next segment is missing and `at.end` was never written.
     fn damaged_place(&self, at: &LogEnd, first: Option<ExtentHeader>) -> Lsn {
         let next = self.next_segment(at.end);
         let is_next =
@@ -321,13 +328,13 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Whether the file begins with the header of this segment of this log.
+/// Returns whether the file starts with the header of this segment of this log.
 #[must_use]
 pub fn is_segment_of(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> bool {
     format_of_segment(image, segment, expected).is_some()
 }
 
-/// The format of this segment of this log; `None` when the file does not begin with its header.
+/// Returns the format of a segment, or `None` if the file does not start with the expected header.
 #[must_use]
 pub fn format_of_segment(image: &dyn LogImage, segment: SegmentNo, expected: &SegmentHeader) -> Option<u32> {
     let geometry = Geometry { segment_bytes: expected.segment_bytes };
@@ -338,6 +345,6 @@ pub fn format_of_segment(image: &dyn LogImage, segment: SegmentNo, expected: &Se
     (header == SegmentHeader { segment, format: header.format, ..*expected }).then_some(header.format)
 }
 
-/// How far behind the end extents may lie that were in flight together with the last one, and far beyond: what is found
-/// there tells damage from a torn end.
+/// Distance beyond the end of the chain that is searched for evidence of corruption. It far exceeds the extents that
+/// can be in flight together.
 const LOOK_AHEAD_BYTES: u64 = 128 << 20;

@@ -1,11 +1,15 @@
-//! Which segments exist, which hold something that somebody needs, and where the next one comes from.
+//! Segment allocation and recycling for one log.
 //!
-//! A segment is free when no index entry and no row of a table points into it and recovery would not replay it; free segments
-//! are recycled under a new number. What rows hold is counted when somebody goes through them, and believed until then. A start
-//! does not count rows: so a segment whose last row is dead stays until a checkpoint is in force that does not list it. Bounded by `segments_max`: when all of them are needed the log is full, appends are refused, and
-//! what makes room (trims, deletes, expiry) still finds the reserve.
+//! A segment is free when no index entry or table row points into it, and recovery would not replay it. Free segments
+//! are recycled under a new number.
 //!
-//! Nothing here takes longer when there are more segments: an append asks for the room that is left.
+//! Row counts are updated by the liveness scan, and are upper bounds between scans. Recovery does not count rows, so a
+//! segment whose last row is dead is kept until a checkpoint that omits it has been committed.
+//!
+//! The log has at most `segments_max` segments. When all are in use, the log is full and appends are rejected.
+//! Operations that free space (trims, deletions and expiry) can still use the reserve.
+//!
+//! Every append queries the free space, so that query takes constant time however many segments there are.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,89 +17,91 @@ use model::mutation::{Mutation, planted};
 
 use crate::log::{Geometry, Lsn, SegmentNo};
 
-/// The segments of one log.
+/// Tracks the segments of one log: which exist, which are in use, and which to prepare next.
 #[derive(Debug)]
 pub struct Space {
     geometry: Geometry,
     segments_max: u64,
-    /// Recovery would begin in this segment: those before it are not replayed.
+    /// The segment in which recovery would start. Earlier segments are not replayed.
     replay_from: SegmentNo,
-    /// Index entries that point into each segment that exists and was written.
+    /// Every written segment that exists, with the number of index entries that point into it.
     live: BTreeMap<SegmentNo, u64>,
-    /// Of those without an entry, but for the current one: the ones that recovery would not replay.
+    /// Unreferenced segments, other than the current one, that recovery would not replay.
     free: BTreeSet<SegmentNo>,
-    /// And the ones that it would.
+    /// Unreferenced segments that recovery would replay.
     waiting: BTreeSet<SegmentNo>,
-    /// Rows of tables that point into each segment that has a table, as far as known: there are no more.
+    /// For each segment that has a table, an upper bound on the live rows that point into it.
     rows: BTreeMap<SegmentNo, u64>,
-    /// Its table is being made: rows will point into it, whatever dies meanwhile.
+    /// The segment whose table is being built. Rows will point into it even if its records die meanwhile.
     pinned: Option<SegmentNo>,
-    /// Segments that have a table and nothing that points into them, which the checkpoint in force lists, or is older than.
+    /// Unreferenced segments that have a table, and that the current checkpoint lists or predates.
     emptied: BTreeSet<SegmentNo>,
-    /// Those of them that the checkpoint in the making does not list.
+    /// The subset of `emptied` that the checkpoint in progress omits.
     unlisted: BTreeSet<SegmentNo>,
-    /// Segments whose records are in the tier, with the rows that point into them: their files were let go of, and may be gone.
+    /// Segments that were evicted to the tier, with the number of rows that point into each. Their files may no longer
+    /// exist.
     elsewhere: BTreeMap<SegmentNo, u64>,
-    /// The one being written.
+    /// The segment that is being written.
     current: Option<SegmentNo>,
-    /// Prepared and empty, in order.
+    /// Prepared, empty segments in order.
     ready: VecDeque<SegmentNo>,
-    /// Being prepared. One at a time, so that numbers are used in order.
+    /// The segment that is being prepared. There is only one at a time, so that numbers are used in order.
     preparing: Option<Prepare>,
-    /// One that could not be prepared, whose recycled file is still there: it is tried again before any other.
+    /// A failed preparation whose recycled file still exists. It is retried before any other.
     again: Option<Prepare>,
-    /// Why the last attempt to make a new file failed: until one succeeds, no new file counts as room.
+    /// The failure of the last attempt to create a file. Until an attempt succeeds, uncreated files do not count as
+    /// free space.
     making_failed: Option<PrepareFailure>,
-    /// The same of recycled files.
+    /// The failure of the last attempt to recycle a file, with the same effect for free segments.
     recycling_failed: Option<PrepareFailure>,
-    /// Nothing is tried before this time, after a failure.
+    /// Time of the next attempt after a failure.
     retry_at_us: Option<u64>,
-    /// How many to keep ready; grows when the writer had to wait.
+    /// Number of segments to keep prepared. It grows when the log writer has to wait.
     ahead: usize,
-    /// The writer waits for a segment.
+    /// True while the log writer waits for a segment.
     is_awaited: bool,
-    /// There may be [`SPARE_SEGMENTS`] more than there may.
+    /// True while the log may exceed `segments_max` by [`SPARE_SEGMENTS`].
     is_stuck: bool,
     /// Free segments up to this one are recycled even if enough segments are ready.
     recycle_through: SegmentNo,
 }
 
-/// A segment to prepare.
+/// A request to prepare a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prepare {
-    /// Its number.
+    /// The number of the new segment.
     pub segment: SegmentNo,
-    /// The free segment it is made of.
+    /// The free segment whose file is reused, if any.
     pub recycled: Option<SegmentNo>,
 }
 
-/// How much of the space is used.
+/// The space usage of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Segments that exist.
+    /// Number of existing segments.
     pub segments_count: u64,
-    /// Those of them that hold nothing anybody needs.
+    /// Number of existing segments that are free or prepared.
     pub segments_free_count: u64,
-    /// Segments that may exist.
+    /// Maximum number of segments.
     pub segments_max: u64,
-    /// See [`Space::room_bytes`].
+    /// See [`SegmentManager::free_bytes`].
     pub room_bytes: u64,
 }
 
-/// Why a segment could not be prepared.
+/// The reason why a segment could not be prepared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrepareFailure {
-    /// The file system has no room. A recycled file is still there.
+    /// The file system is full. A recycled file still exists.
     NoSpace,
-    /// The system is short of descriptors or memory. A recycled file is still there.
+    /// The system is out of file descriptors or memory. A recycled file still exists.
     NotNow,
-    /// Its file is of no use, and gone if it could be removed.
+    /// The file is unusable, and has been removed if possible.
     Broken,
 }
 
 impl Space {
-    /// The space of a log of which `written` segments exist, the last of them current, and `ready` ones behind them.
-    /// Recovery would begin in `replay_from`.
+    /// Returns the manager of a log that has the segments `written`, of which the last is current, followed by the
+    /// prepared segments `ready`. Recovery would start in `replay_from`.
     #[must_use]
     pub fn new(
         geometry: Geometry,
@@ -136,7 +142,7 @@ impl Space {
         space
     }
 
-    /// Nothing points into this segment any more, or it is no longer the current one.
+    /// Moves a segment to the appropriate unreferenced set, unless it is current, pinned or still referenced.
     fn note_empty(&mut self, segment: SegmentNo) {
         let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
         if is_in_use || self.live.get(&segment) != Some(&0) {
@@ -154,10 +160,10 @@ impl Space {
         if is_replayed { &mut self.waiting } else { &mut self.free }.insert(segment);
     }
 
-    /// An index entry points at `lsn` now.
+    /// Records that an index entry points at `lsn`.
     pub fn retain(&mut self, lsn: Lsn) {
         let segment = self.geometry.segment(lsn);
-        let live = self.live.get_mut(&segment).expect("what is indexed was written");
+        let live = self.live.get_mut(&segment).expect("an indexed segment has been written");
         *live += 1;
         if *live == 1 {
             self.free.remove(&segment);
@@ -165,43 +171,44 @@ impl Space {
         }
     }
 
-    /// An index entry that pointed at `lsn` is gone.
+    /// Records that an index entry that pointed at `lsn` was removed.
     pub fn release(&mut self, lsn: Lsn) {
         let segment = self.geometry.segment(lsn);
         let live = self.live.get_mut(&segment).expect("a segment is not recycled while retained");
-        *live = live.checked_sub(1).expect("every release has its retain");
+        *live = live.checked_sub(1).expect("every release has a matching retain");
         self.note_empty(segment);
     }
 
-    /// A checkpoint is in force: recovery would begin in `segment`.
+    /// Records that recovery now starts in `segment`, after a checkpoint was committed.
     pub fn replay_from(&mut self, segment: SegmentNo) {
         self.replay_from = segment;
         let still = self.waiting.split_off(&segment);
         self.free.append(&mut std::mem::replace(&mut self.waiting, still));
     }
 
-    /// The table of a segment is being made.
+    /// Pins a segment while its table is being built.
     pub fn pin(&mut self, segment: SegmentNo) {
-        assert!(self.pinned.is_none(), "one table is made at a time");
+        assert!(self.pinned.is_none(), "only one table is built at a time");
         self.pinned = Some(segment);
         self.free.remove(&segment);
         self.waiting.remove(&segment);
     }
 
-    /// Whether the table of this segment is being made.
+    /// Returns whether the table of this segment is being built.
     #[must_use]
     pub fn is_pinned(&self, segment: SegmentNo) -> bool {
         self.pinned == Some(segment)
     }
 
-    /// No table is being made any more.
+    /// Unpins the segment whose table was being built.
     pub fn unpin(&mut self) {
         if let Some(segment) = self.pinned.take() {
             self.note_empty(segment);
         }
     }
 
-    /// So many rows of tables point into a segment: its table is in force, or they were counted again.
+    /// Sets the number of table rows that point into a segment, after its table was installed or its rows were
+    /// recounted.
     pub fn set_rows(&mut self, segment: SegmentNo, rows_count: u64) {
         if let Some(rows) = self.elsewhere.get_mut(&segment) {
             *rows = rows_count;
@@ -212,11 +219,11 @@ impl Space {
         }
         let is_still_empty = rows_count == 0 && self.rows.get(&segment) == Some(&0);
         self.rows.insert(segment, rows_count);
-        // With a table it is free only once a checkpoint does not list it, though nothing of it be left.
+        // A segment with a table becomes free only after a checkpoint omits it, even if it has no live rows.
         self.free.remove(&segment);
         self.waiting.remove(&segment);
-        // Streams that were lost to damage come back, and rows that nobody needs any more look as if they did. But a checkpoint may be about to free
-        // what was counted again and is as empty as before.
+        // A count can rise again: streams that were lost to corruption return, and their dead rows then appear live.
+        // But a segment that is still empty keeps its state, because a checkpoint may be about to free it.
         if !is_still_empty {
             self.emptied.remove(&segment);
             self.unlisted.remove(&segment);
@@ -224,13 +231,14 @@ impl Space {
         self.note_empty(segment);
     }
 
-    /// Begins the list of a checkpoint: segments with rows that point into them, and how many.
+    /// Returns the segments and row counts that a new checkpoint must list, and remembers which empty segments it
+    /// omits.
     pub fn list_rows(&mut self) -> impl Iterator<Item = (SegmentNo, u64)> + '_ {
         self.unlisted = self.emptied.clone();
         self.rows.iter().map(|(segment, rows)| (*segment, *rows)).filter(|(_, rows)| *rows > 0)
     }
 
-    /// The checkpoint whose list was begun is in force, and says that recovery would begin in `segment`.
+    /// Records that the checkpoint has been committed, and that recovery now starts in `segment`.
     pub fn listed(&mut self, segment: SegmentNo) {
         for empty in std::mem::take(&mut self.unlisted) {
             self.emptied.remove(&empty);
@@ -240,12 +248,12 @@ impl Space {
         self.replay_from(segment);
     }
 
-    /// Segments with rows that point into them, but for those that are written, oldest first, and how many.
+    /// Returns the segments that have a table, oldest first, each with its row count.
     pub fn rows(&self) -> impl Iterator<Item = (SegmentNo, u64)> + '_ {
         self.rows.iter().map(|(segment, rows)| (*segment, *rows))
     }
 
-    /// Segments that rows may point into, oldest first: those that are there, and those whose records are elsewhere.
+    /// Returns the segments that rows may point into, both local and evicted, oldest first.
     #[must_use]
     pub fn files(&self) -> Vec<SegmentNo> {
         let mut files: Vec<_> = self.rows.keys().chain(self.elsewhere.keys()).copied().collect();
@@ -256,13 +264,14 @@ impl Space {
         files
     }
 
-    /// The next segment behind this one that rows point into, and that is there for them.
+    /// Returns the first local segment after `after` that rows point into.
     #[must_use]
     pub fn next_in_use(&self, behind: SegmentNo) -> Option<SegmentNo> {
         self.rows.range(SegmentNo(behind.0 + 1)..).find(|(_, rows)| **rows > 0).map(|(segment, _)| *segment)
     }
 
-    /// Lets go of a segment whose records are elsewhere, too, though rows point into it; false when something else needs it.
+    /// Evicts a segment whose records are in the tier, although rows still point into it. Returns false if it is still
+    /// needed locally.
     pub fn let_go(&mut self, segment: SegmentNo) -> bool {
         let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
         let Some(rows) = self.rows.get_mut(&segment).filter(|_| !is_in_use && self.live.get(&segment) == Some(&0))
@@ -274,60 +283,62 @@ impl Space {
         true
     }
 
-    /// Segments whose records are elsewhere, with the rows that point into them.
+    /// Returns the evicted segments, each with its row count.
     #[must_use]
     pub const fn elsewhere(&self) -> &BTreeMap<SegmentNo, u64> {
         &self.elsewhere
     }
 
-    /// The same, as a checkpoint has it.
+    /// Restores the evicted segments from a checkpoint.
     pub fn hold_elsewhere(&mut self, elsewhere: BTreeMap<SegmentNo, u64>) {
         self.elsewhere = elsewhere;
     }
 
-    /// Whether rows that point into a segment are good for something: it is there, or elsewhere.
+    /// Returns whether rows that point into a segment are usable, because the segment is local or evicted.
     #[must_use]
     pub fn knows(&self, segment: SegmentNo) -> bool {
         self.has(segment) || self.elsewhere.contains_key(&segment)
     }
 
-    /// What it holds, in words for the simulator.
+    /// Describes the state for the simulator's diagnostics.
     #[must_use]
     pub fn doing(&self) -> String {
         let Self { live, rows, current, ready, waiting, emptied, elsewhere, replay_from, segments_max, .. } = self;
         format!(
-            "entries {live:?}, rows {rows:?}, current {current:?}, ready {ready:?}, waiting {waiting:?}, emptied {emptied:?}, \
-             elsewhere {elsewhere:?}, replay from {replay_from:?}, {segments_max} at most"
+            "entries {live:?}, rows {rows:?}, current {current:?}, ready {ready:?}, awaiting checkpoint \
+             {waiting:?}, emptied {emptied:?}, evicted {elsewhere:?}, replay from {replay_from:?}, limit \
+             {segments_max}"
         )
     }
 
-    /// Whether the segment exists and was written.
+    /// Returns whether the segment exists and has been written.
     #[must_use]
     pub fn has(&self, segment: SegmentNo) -> bool {
         self.live.contains_key(&segment)
     }
 
-    /// The segments that will be written next: the current one, and those that are ready.
+    /// Returns the segments that will be written next: the current segment and the prepared ones.
     pub fn to_write(&self) -> impl Iterator<Item = SegmentNo> + '_ {
         self.current.into_iter().chain(self.ready.iter().copied())
     }
 
-    /// Whether a segment is prepared and empty.
+    /// Returns whether a prepared segment is available.
     #[must_use]
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Whether the writer waits for a segment.
+    /// Returns whether the log writer is waiting for a segment.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.is_awaited && !self.has_ready()
     }
 
-    /// Takes the next ready segment into use; `None` when none is ready.
+    /// Makes the next prepared segment current, and returns it. Returns `None` if none is prepared.
     pub fn advance(&mut self) -> Option<SegmentNo> {
         let Some(next) = self.ready.pop_front() else {
-            // The writer waits: keep more ready from now on. That the first one has to be made says nothing.
+            // The writer has to wait, so keep more segments prepared. Waiting for the very first segment does not
+            // count.
             if self.current.is_some() && !std::mem::replace(&mut self.is_awaited, true) {
                 self.ahead = (self.ahead + 1).min(AHEAD_MAX);
             }
@@ -348,12 +359,12 @@ impl Space {
         self.live.keys().next().copied()
     }
 
-    /// Has the segments up to `last` recycled as soon as they are free, whether or not the space is needed.
+    /// Requests that segments up to `last` be recycled as soon as they are free, whether or not the space is needed.
     pub const fn recycle_through(&mut self, last: SegmentNo) {
         self.recycle_through = last;
     }
 
-    /// The segment being written.
+    /// Returns the segment that is being written.
     #[must_use]
     pub const fn current(&self) -> Option<SegmentNo> {
         self.current
@@ -364,7 +375,7 @@ impl Space {
         (self.live.len() + self.ready.len()) as u64 + in_hand
     }
 
-    /// How much of it is used, with the log's end at `end`.
+    /// Returns the space usage, given that the log ends at `end`.
     #[must_use]
     pub fn usage(&self, end: Lsn) -> Usage {
         Usage {
@@ -375,37 +386,40 @@ impl Space {
         }
     }
 
-    /// Whether some segments would be free if recovery began later: reason enough for a checkpoint when space is tight.
+    /// Returns whether a checkpoint would free any segment. When space is low, that is a reason to write one.
     #[must_use]
     pub fn waits_for_checkpoint(&self) -> bool {
         self.frees_by_checkpoint(true) > 0
     }
 
-    /// How many segments a checkpoint would free; `moves_replay` when recovery would begin later with it.
+    /// Returns the number of segments that a checkpoint would free. `moves_replay` is true if it would advance the
+    /// start of replay.
     #[must_use]
     pub fn frees_by_checkpoint(&self, moves_replay: bool) -> u64 {
         let waiting = if moves_replay { self.waiting.len() } else { 0 };
         (waiting + self.emptied.len()) as u64
     }
 
-    /// Whether the log is full of what is dead, and has no room to move away what lives among it: then it may have some more.
+    /// Sets whether the log is stuck: full of dead data, with no space to relocate the live data. A stuck log may use
+    /// the spare segments.
     pub const fn stuck(&mut self, is_stuck: bool) {
         self.is_stuck = is_stuck;
     }
 
-    /// Bytes of segments that it has beyond its maximum since it was stuck once: they are there for moving, not for data.
+    /// Returns the bytes of spare segments that exist because the log was once stuck. They are reserved for the
+    /// cleaner.
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
         self.exist_count().saturating_sub(self.segments_max).min(SPARE_SEGMENTS) * self.geometry.segment_bytes
     }
 
-    /// Bytes of those that it has not, and would get.
+    /// Returns the bytes of spare segments that could still be created.
     #[must_use]
     pub fn unmade_spare_bytes(&self) -> u64 {
         if self.cannot_make() { 0 } else { SPARE_SEGMENTS * self.geometry.segment_bytes - self.spare_bytes() }
     }
 
-    /// The next segment to prepare, if one is wanted and can be had.
+    /// Returns the next segment to prepare, if one is needed and available.
     pub fn prepare(&mut self, now_us: u64) -> Option<Prepare> {
         self.retry_at_us = self.retry_at_us.filter(|at| now_us < *at);
         if self.preparing.is_some() {
@@ -413,11 +427,12 @@ impl Space {
         }
         let is_time = self.retry_at_us.is_none();
         let (recycles, makes) = if self.ready.len() < self.ahead {
-            // What failed to be made anew may still be had from a segment that has come free meanwhile.
+            // Even after a failure to create a file, a segment that has become free can be recycled at once.
             (is_time || self.recycling_failed.is_none(), is_time)
         } else {
-            // Enough are ready, but what failed is no room until an attempt succeeds. Where those are too few for an append,
-            // nothing is written that would want more: without an attempt, appends would be refused for ever.
+            // Enough segments are prepared, but after a failure the space counts as free only once an attempt succeeds.
+            // If the prepared segments are too few for an append, no write would trigger that attempt, and appends
+            // would be rejected forever.
             let is_overdue = self.free.first().is_some_and(|oldest| *oldest <= self.recycle_through);
             (is_time && (self.recycling_failed.is_some() || is_overdue), is_time && self.making_failed.is_some())
         };
@@ -444,19 +459,20 @@ impl Space {
     }
 
     fn take_prepared(&mut self, segment: SegmentNo) -> Prepare {
-        let prepare = self.preparing.take().expect("what is prepared was asked for");
+        let prepare = self.preparing.take().expect("the segment was requested");
         assert_eq!(prepare.segment, segment, "one segment is prepared at a time");
         prepare
     }
 
-    /// A segment was prepared.
+    /// Records that a segment has been prepared.
     pub fn prepared(&mut self, segment: SegmentNo) {
         let prepare = self.take_prepared(segment);
         *self.failed(prepare) = None;
         self.ready.push_back(segment);
     }
 
-    /// A segment could not be prepared. A recycled one that is still there is tried again, another is forgotten.
+    /// Records that a segment could not be prepared. A recycled file that still exists is retried. Any other request is
+    /// dropped.
     pub fn prepare_failed(&mut self, segment: SegmentNo, why: PrepareFailure, now_us: u64) {
         let prepare = self.take_prepared(segment);
         if Mutation::FailedSegmentUsed.is_on() {
@@ -478,20 +494,20 @@ impl Space {
         }
     }
 
-    /// Whether the log may have more segments, but the last attempt to make one failed.
+    /// Returns whether the log is below its limit but the last attempt to create a segment failed.
     #[must_use]
     pub fn cannot_make(&self) -> bool {
         self.making_failed.is_some() && self.exist_count() < self.segments_max
     }
 
-    /// When to try to prepare again, after a failure.
+    /// Returns the time of the next attempt after a failure.
     #[must_use]
     pub const fn retry_at_us(&self) -> Option<u64> {
         self.retry_at_us
     }
 
-    /// Whether segments that could be had fail for want of descriptors or memory: then a lack of room says nothing about the
-    /// log.
+    /// Returns whether preparation is failing for lack of file descriptors or memory. In that case, a lack of free
+    /// space does not mean that the log is full.
     #[must_use]
     pub fn is_short_of_means(&self) -> bool {
         let may_recycle = self.again.is_some() || !self.free.is_empty();
@@ -500,8 +516,8 @@ impl Space {
             || (may_make && self.making_failed == Some(PrepareFailure::NotNow))
     }
 
-    /// Bytes that can still be written behind `end`, those that need a new or recycled segment included, unless the last
-    /// attempt to have one failed: then only what is ready is there for sure.
+    /// Returns the bytes that can still be written after `end`. This includes segments that can be created or recycled,
+    /// unless the last such attempt failed.
     #[must_use]
     pub fn room_bytes(&self, end: Lsn) -> u64 {
         let in_current = match self.current {
@@ -518,12 +534,12 @@ impl Space {
     }
 }
 
-/// Segments that a log may have beyond its maximum when it is stuck.
+/// Number of segments by which a stuck log may exceed its limit.
 pub const SPARE_SEGMENTS: u64 = 2;
-/// How many segments are kept ready at least and at most.
+/// Bounds on the number of segments that are kept prepared.
 const AHEAD_MIN: usize = 2;
 const AHEAD_MAX: usize = 8;
-/// Pause after a segment could not be prepared.
+/// Delay after a failed preparation, in microseconds.
 const RETRY_US: u64 = 1_000_000;
 
 #[cfg(test)]

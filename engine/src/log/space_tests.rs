@@ -1,4 +1,4 @@
-//! Which segments are recycled, what counts as room, and how a shortage passes.
+//! Tests of segment recycling, free space accounting, and recovery from preparation failures.
 
 use super::*;
 
@@ -18,14 +18,14 @@ fn ready_all(space: &mut Space) -> Vec<Prepare> {
     all
 }
 
-/// A space of segments 1 to `last`, all written, of which recovery needs none but the last.
+/// Returns a log of the written segments 1 to `last`, of which recovery needs only the last.
 fn written_to(segments_max: u64, last: u64) -> Space {
     let mut space = space(segments_max, 1..=last);
     space.replay_from(SegmentNo(last));
     space
 }
 
-/// Segments that exist, and those of them that are free.
+/// Returns the numbers of existing and free segments.
 fn counts(space: &Space) -> (u64, u64) {
     let usage = space.usage(Lsn(0));
     (usage.segments_count, usage.segments_free_count)
@@ -75,7 +75,7 @@ fn a_log_that_is_stuck_has_two_segments_more_and_none_of_them_for_data() {
     assert_eq!((counts(&space), space.spare_bytes()), ((5, 2), 2 * SEGMENT));
     space.stuck(false);
     space.advance().expect("ready");
-    assert_eq!(space.prepare(0), None, "they are lent once");
+    assert_eq!(space.prepare(0), None, "the spare segments are granted only once");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn a_failure_means_no_room_but_what_is_ready_until_an_attempt_succeeds() {
     assert!(space.room_bytes(end) < SEGMENT);
     assert_eq!(space.prepare(RETRY_US - 1), None);
     assert_eq!(space.prepare(RETRY_US), made_anew(2), "the same number again");
-    assert!(space.room_bytes(end) < SEGMENT, "that it is tried gives no room yet");
+    assert!(space.room_bytes(end) < SEGMENT, "a retry in progress adds no free space");
     space.prepare_failed(SegmentNo(2), PrepareFailure::NoSpace, RETRY_US);
     assert!(space.room_bytes(end) < SEGMENT);
     space.prepare(2 * RETRY_US).expect("again");
@@ -105,10 +105,10 @@ fn a_full_file_system_leaves_the_segments_that_are_there() {
     space.replay_from(SegmentNo(2));
     space.release(GEOMETRY.start(SegmentNo(1)));
     let end = GEOMETRY.start(SegmentNo(2));
-    assert!((SEGMENT..2 * SEGMENT).contains(&space.room_bytes(end)), "the free one");
-    assert_eq!(space.prepare(1), made_of(3, 1), "it does not wait for the time of the failure");
+    assert!((SEGMENT..2 * SEGMENT).contains(&space.room_bytes(end)), "the free segment counts");
+    assert_eq!(space.prepare(1), made_of(3, 1), "recycling does not wait for the retry delay");
     space.prepared(SegmentNo(3));
-    assert!(space.room_bytes(end) < 2 * SEGMENT, "that one could be recycled says nothing about new ones");
+    assert!(space.room_bytes(end) < 2 * SEGMENT, "successful recycling does not clear the creation failure");
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn making_that_failed_is_tried_again_though_enough_are_ready() {
         space.prepared(SegmentNo(3 + recycled));
     }
     let end = GEOMETRY.start(SegmentNo(3));
-    assert!(space.room_bytes(end) < 4 * SEGMENT, "what is ready");
+    assert!(space.room_bytes(end) < 4 * SEGMENT, "only prepared segments count");
     assert_eq!(space.prepare(RETRY_US - 1), None);
     for at_us in [RETRY_US, 2 * RETRY_US] {
         assert_eq!(space.prepare(at_us), made_anew(6));
@@ -146,14 +146,14 @@ fn recycling_that_failed_is_tried_again_though_enough_are_ready() {
         assert_eq!(space.prepare(RETRY_US), made_anew(made));
         space.prepared(SegmentNo(made));
     }
-    assert_eq!(space.prepare(RETRY_US), None, "nothing is free to try it with");
+    assert_eq!(space.prepare(RETRY_US), None, "no segment is free to retry with");
     let room_bytes = space.room_bytes(end);
     space.release(kept);
-    assert_eq!(space.room_bytes(end), room_bytes, "the free one is no room yet");
+    assert_eq!(space.room_bytes(end), room_bytes, "the free segment does not count yet");
     assert_eq!(space.prepare(RETRY_US), made_of(6, 2));
     space.prepare_failed(SegmentNo(6), PrepareFailure::NotNow, RETRY_US);
     assert_eq!(space.prepare(2 * RETRY_US - 1), None);
-    assert_eq!(space.prepare(2 * RETRY_US), made_of(6, 2), "the same again");
+    assert_eq!(space.prepare(2 * RETRY_US), made_of(6, 2), "the same request is retried");
     space.prepared(SegmentNo(6));
     assert_eq!(space.room_bytes(end), room_bytes + SEGMENT);
     assert_eq!(space.prepare(9 * RETRY_US), None);
@@ -212,7 +212,7 @@ fn what_is_counted_again_while_a_checkpoint_is_made_comes_free_with_it_if_it_is_
     space.set_rows(SegmentNo(1), 3);
     space.set_rows(SegmentNo(2), 0);
     assert_eq!(space.list_rows().collect::<Vec<_>>(), [(SegmentNo(1), 3)]);
-    // Both are seen again, and one has become empty only now: the list has it.
+    // Both segments are recounted. Segment 1 has only now become empty, so the checkpoint still lists it.
     space.set_rows(SegmentNo(1), 0);
     space.set_rows(SegmentNo(2), 0);
     space.listed(SegmentNo(4));

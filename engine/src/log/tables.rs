@@ -1,78 +1,82 @@
-//! What is done with tables of index entries beside the shard's thread: building, merging, listing (docs/format.md).
+//! Background jobs on index tables: building, merging and updating the table list (docs/reference/formats.md).
 //!
-//! The shard asks for one job at a time. Whoever carries jobs out has files; what belongs into them is decided here.
+//! The shard submits one job at a time. This module determines the contents of the files, and the driver performs the
+//! I/O.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use table::{Block, BlockAt, Builder, Built, FileId, Merge, Progress, Row, Table, TableId};
 
-/// Something to do with tables.
+/// A job for the table builder.
 #[derive(Debug, Clone)]
 pub enum TableJob {
-    /// Keep these rows of the segment whose table comes next.
+    /// Buffer these rows for the next table.
     Rows(Vec<Row>),
-    /// Make a durable table of all rows that were kept, in any order, and forget them.
+    /// Build a durable table from the buffered rows, which may be in any order, and clear the buffer.
     Build(TableId),
-    /// Make one durable table of several.
+    /// Merge several tables into one durable table.
     Merge(MergeJob),
-    /// Make this list of tables durable and put it in the place of the one before. The tables that it names are there.
+    /// Durably replace the table list. All tables in the new list exist.
     List(Bytes),
-    /// Remove these tables, which no list names any more.
+    /// Remove these tables, which are no longer listed.
     Remove(Vec<TableId>),
-    /// Forget rows that were kept: their table will be asked for again from the beginning.
+    /// Discard the buffered rows, because their table will be rebuilt from the start.
     Forget,
 }
 
-/// Tables that become one.
+/// A merge (compaction) of several tables into one.
 #[derive(Debug, Clone)]
 pub struct MergeJob {
-    /// What it is called.
+    /// The ID of the output table.
     pub id: TableId,
-    /// How often its rows were merged.
+    /// The level of the output table, which is the number of merges that its rows have gone through.
     pub level: u32,
-    /// What it is made of.
+    /// The input tables.
     pub inputs: Vec<Arc<Table>>,
-    /// Files that still hold something, in order. Rows of all others go.
+    /// The files that still hold live data, in order. Rows that point into other files are dropped.
     pub files: Vec<FileId>,
 }
 
-/// How a job ended well.
+/// The result of a successful table job.
 #[derive(Debug, Clone)]
 pub enum TableDone {
-    /// Nothing more to tell.
+    /// The job has no output.
     Done,
-    /// The table is durable; `None` when there was no row for it, and so there is none.
+    /// The durable table, or `None` if there were no rows and no table was written.
     Built(Option<Table>),
 }
 
-/// A table of rows that come in any order. Of rows with one key the last in the log stands for all.
+/// Builds a table from unsorted rows. Of several rows with the same key, the one that is last in the log wins.
 ///
 /// # Panics
-/// When a row is impossible: rows are made of entries, which are not.
+///
+/// If a row is invalid, which cannot happen for rows made from index entries.
 #[must_use]
 pub fn build(id: TableId, mut rows: Vec<Row>) -> Option<Built> {
     rows.sort_unstable_by_key(|row| (row.key, std::cmp::Reverse(row.place)));
     rows.dedup_by_key(|row| row.key);
     let mut builder = Builder::new(id, 0);
     for row in &rows {
-        builder.push(row).expect("rows of entries in order are rows of a table");
+        builder.push(row).expect("sorted rows from index entries are valid");
     }
     builder.finish()
 }
 
 impl MergeJob {
-    /// Merges, with the blocks that `read` gives and all bytes but the last given to `write`.
+    /// Runs the merge. Reads blocks through `read`, and passes all output except the returned final bytes to `write`.
     ///
     /// # Errors
-    /// What `read` and `write` say.
+    ///
+    /// Any error from `read` or `write`.
     pub fn perform<E>(
         &self,
         mut read: impl FnMut(&Table, BlockAt) -> Result<Block, E>,
         mut write: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<Option<Built>, E> {
         let mut builder = Builder::new(self.id, self.level);
-        // A start looks for the table of each segment that its checkpoint lists, even if all in it was moved meanwhile.
+        // Recovery expects a table for each segment that its checkpoint lists, even if all of the segment's data has
+        // since been moved.
         let all = self.inputs.iter().flat_map(|table| table.files()).map(|tally| tally.file);
         all.filter(|file| self.files.binary_search(file).is_ok()).for_each(|file| builder.speak_for(file));
         let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
@@ -83,7 +87,7 @@ impl MergeJob {
             match merge.step(has, |row| self.files.binary_search(&row.place.file).is_ok(), &mut looks_left) {
                 Progress::Need(at) => {
                     let table = self.inputs.iter().find(|table| table.info().id == at.table);
-                    fetched = Some((at, read(table.expect("a merge asks for its own tables"), at)?));
+                    fetched = Some((at, read(table.expect("a merge reads only its input tables"), at)?));
                 }
                 Progress::Paused => {}
                 Progress::Done => return Ok(merge.finish()),
@@ -96,5 +100,5 @@ impl MergeJob {
     }
 }
 
-/// Rows between two looks at what is ready to be written.
+/// Number of rows to merge between two writes of the output.
 const LOOKS: u32 = 4096;

@@ -1,4 +1,5 @@
-//! What is asked of whoever has the tier, beside the shard's thread: to store what a group has in a segment, and to read it back.
+//! Jobs that a shard submits to the tier, and their results. The jobs run off the shard's thread, and upload, read and
+//! maintain each group's chunks.
 
 use std::sync::Arc;
 
@@ -13,26 +14,28 @@ use crate::format::extent::prove_from;
 use crate::format::frame::FrameHeader;
 use crate::format::place::{Geometry, SegmentNo};
 
-/// Something to do with the tier.
+/// A job for the tier.
 #[derive(Debug, Clone)]
 pub enum TierJob {
-    /// Make chunks of this and store them, as far as it has names for them ([`Cut::following`]). One job at a time for each group.
+    /// Build and upload chunks, up to the job's number of chunk IDs (see [`UploadJob::next_job`]). Each group has at
+    /// most one such job at a time.
     Store(Cut),
-    /// Read frames of a stream, for the read with this number.
+    /// Read frames of a stream. The number identifies the read.
     Read(u64, Wanted),
-    /// Something becomes of the chunks of a group: reads look for records in those that it has.
+    /// Update the tier reader's list of a group's chunks, in which reads look for records.
     Know(GroupId, Change),
-    /// Say which streams have something in a chunk, behind this one: some thousand at most.
+    /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
     Look(GroupId, Chunk, Option<StreamId>),
-    /// Say which objects of a group are so old that whoever stored them has told the group long since, or never will.
+    /// List the objects of a group that are so old that their uploader has either committed them to the group or never
+    /// will.
     List(GroupId),
-    /// Write another part of a catalog; the last one puts it in force.
+    /// Write the next part of a catalog. The last part makes the catalog current.
     Catalog(CatalogPart),
-    /// Make one chunk of several, and store it.
+    /// Merge several chunks into one, and upload it.
     Merge(Merge),
-    /// Store what streams got that are answered for once it is there.
+    /// Upload appends whose acknowledgements wait for the upload.
     WriteThrough(WriteThrough),
-    /// Delete these objects of a group, which no replica has in its list.
+    /// Delete these objects of a group, which no replica references.
     Delete(GroupId, Vec<ChunkId>),
     /// Check whether this node can write to the buckets. The job must complete within a few seconds.
     Probe,
@@ -54,39 +57,40 @@ impl BucketAccess {
     pub const NONE: Self = Self { tier: false, express: false };
 }
 
-/// How something ended that was asked of the tier.
+/// The result of a tier job. The shard retries failed jobs unless stated otherwise.
 #[derive(Debug, Clone)]
 pub enum TierDone {
-    /// [`TierJob::Store`]: its chunks from the first one on, as far as they are there. What failed is asked for again later; likewise the others.
+    /// The result of [`TierJob::Upload`]: the prefix of its chunks that was uploaded.
     Stored(GroupId, Result<Vec<Stored>, String>),
-    /// [`TierJob::Read`], by its number.
+    /// The result of [`TierJob::Read`], with the read's number.
     Read(u64, Result<Proved, Failure>),
-    /// [`TierJob::Look`].
+    /// The result of [`TierJob::ListStreams`].
     Looked(Result<Looked, String>),
-    /// [`TierJob::List`].
+    /// The result of [`TierJob::ListGcCandidates`].
     Listed(Result<Listing, String>),
-    /// [`TierJob::Catalog`].
+    /// The result of [`TierJob::Catalog`].
     Written(Result<(), String>),
-    /// [`TierJob::Merge`].
+    /// The result of [`TierJob::Merge`].
     Merged(Result<Chunk, String>),
-    /// [`TierJob::WriteThrough`], by the name of the chunk. What failed is not asked for again: it comes with its segment.
+    /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
+    /// uploaded later with its segment.
     WrittenThrough(GroupId, ChunkId, Result<(), String>),
-    /// [`TierJob::Probe`].
+    /// The result of [`TierJob::Probe`].
     Probed(BucketAccess),
 }
 
-/// Frames out of the tier, each of which is as it was written. Whoever has the tier proves them: so a shard's thread need not, and what was damaged on its way
-/// can be asked for again.
+/// Frames from the tier whose checksums have been verified. The tier's threads verify them, which spares the shard's
+/// thread and allows data that was corrupted in transit to be fetched again.
 #[derive(Debug, Clone)]
 pub struct Proved {
-    /// Each with its payload; at least one.
+    /// The frames with their payloads. Never empty.
     pub(crate) frames: Vec<(FrameHeader, Bytes)>,
-    /// Bytes of all of them.
+    /// Total size of the frames in bytes.
     pub(crate) bytes: usize,
 }
 
 impl Proved {
-    /// `None` when any of them is damaged, or there is none.
+    /// Verifies the frames in `bytes`. Returns `None` if any is corrupt or there are none.
     #[must_use]
     pub fn of(bytes: &Bytes) -> Option<Self> {
         let (proved, _) = prove_from(bytes, 0).ok().filter(|(proved, _)| !proved.is_empty())?;
@@ -94,77 +98,79 @@ impl Proved {
         Some(Self { frames, bytes: bytes.len() })
     }
 
-    /// The same of what chunks in memory have.
+    /// Finds and verifies frames in in-memory chunks.
     ///
     /// # Errors
-    /// When they lack it, or it is damaged.
+    ///
+    /// If the chunks do not contain the frames, or the frames are corrupt.
     pub fn find(memory: &Memory, known: &Known, wanted: Wanted) -> Result<Self, Failure> {
-        Self::of(&memory.find(known, wanted)?.frames).ok_or_else(|| Failure::Lost("frames are damaged".to_owned()))
+        Self::of(&memory.find(known, wanted)?.frames).ok_or_else(|| Failure::Lost("the frames are corrupt".to_owned()))
     }
 }
 
-/// Whole blocks of a segment that a chunk is made of.
+/// A block-aligned range of a segment that is read to build a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
-    /// Where in its file.
+    /// Offset in the segment file, in bytes.
     pub offset: u64,
-    /// How many bytes.
+    /// Length in bytes.
     pub len: usize,
-    /// No other chunk has any use for it.
+    /// True if no other chunk needs this range, so that it need not be cached.
     pub is_read_once: bool,
 }
 
-/// Chunks of a group that are to be one, or one that is to be smaller.
+/// A compaction of a group's chunks: several are merged into one, or one is rewritten without its dead records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merge {
     /// The group.
     pub group: GroupId,
-    /// What the new one is called.
+    /// The ID of the new chunk.
     pub id: ChunkId,
-    /// Those that there are.
+    /// The input chunks.
     pub chunks: Vec<Chunk>,
-    /// Only these streams, in order, each from this number on: the others have nothing there that anybody needs.
+    /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
+    /// records are dead.
     pub kept: Option<Arc<[(StreamId, u64)]>>,
 }
 
-/// What streams of the classes Standard or Express got, all of them of one group.
+/// A write-through upload of appends to the Standard or Express streams of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteThrough {
     /// The group.
     pub group: GroupId,
-    /// What the chunk of the frames is called.
+    /// The ID of the chunk that holds the frames.
     pub id: ChunkId,
-    /// Where it goes: Express has buckets of its own.
+    /// The storage class, which selects the buckets. Express has its own.
     pub class: MeteredClass,
-    /// Frames, each with what a row would say of it. There may be none.
+    /// The frames, each with its index row. May be empty.
     pub frames: Arc<Vec<(Row, Bytes)>>,
-    /// The streams themselves, as far as they are new or changed.
+    /// The metadata of the streams that are new or changed.
     pub note: Option<Note>,
 }
 
-/// A catalog with a few streams of a group only: what has changed since the last whole one.
+/// An incremental catalog, which holds only the streams of a group that changed since the last full catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// The last entry that was applied: a catalog that was begun later has all of it.
+    /// The applied index at which the note was written. A catalog that was started later supersedes the note.
     pub index: u64,
-    /// Reads like a catalog.
+    /// The note, in the catalog format.
     pub bytes: Bytes,
 }
 
-/// A part of the catalog of a group.
+/// One part of a group's catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogPart {
     /// The group.
     pub group: GroupId,
-    /// The last entry that was applied when it was begun: of two the one with the later entry is newer.
+    /// The applied index at which the catalog was started. The catalog with the higher index is newer.
     pub index: u64,
-    /// The term of the leader that writes it.
+    /// The term of the leader that writes the catalog.
     pub term: u64,
-    /// What comes next in it.
+    /// The next bytes of the catalog.
     pub bytes: Bytes,
-    /// It is the first one: what was written before is forgotten.
+    /// True for the first part, which discards any unfinished earlier catalog.
     pub is_first: bool,
-    /// It is the last one.
+    /// True for the last part.
     pub is_last: bool,
 }
 
@@ -177,49 +183,49 @@ pub struct Listing {
     pub confirmed_term: u64,
 }
 
-/// Streams in a chunk.
+/// A page of the streams in a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Looked {
-    /// In order, what each has there.
+    /// The range of each stream in the chunk, in stream order.
     pub streams: Vec<Slice>,
-    /// There are more.
+    /// True if more streams follow.
     pub has_more: bool,
 }
 
-/// What a group has in a segment that has left memory.
+/// A job that uploads a group's records in one cold segment to the tier.
 #[derive(Debug, Clone)]
 pub struct Cut {
     /// The group.
     pub group: GroupId,
     /// The segment.
     pub segment: SegmentNo,
-    /// Its size.
+    /// The geometry of the log.
     pub geometry: Geometry,
-    /// Only what comes behind this, when there was too much of it for one chunk.
+    /// If set, upload only the rows after this key, because earlier chunks hold the others.
     pub after: Option<Key>,
-    /// What the chunk is called,
+    /// The ID of the first chunk.
     pub id: ChunkId,
-    /// and how many names there are from that on, for it and those that follow.
+    /// Number of consecutive chunk IDs, starting at `id`, that the job may use.
     pub names_count: u32,
-    /// The tables that say what is in the segment, and more.
+    /// The tables that index the segment. They may also cover other segments.
     pub tables: Vec<Arc<Table>>,
-    /// What is damaged here, by the key of its row, as another replica has it.
+    /// Another replica's copy of a row that is corrupt here, with the row's key.
     pub lent: Option<(Key, Lent)>,
 }
 
-/// Frames of another replica, each with what a row would say of it. None when no replica has them.
+/// Frames from another replica, each with its index row. Empty if no replica has them.
 pub type Lent = Arc<Vec<(Row, Bytes)>>;
 
-/// What came of a [`Cut`].
+/// The result of building one chunk of an [`UploadJob`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stored {
-    /// The chunk, if there was anything to put into one.
+    /// The chunk, or `None` if there was nothing to upload.
     pub chunk: Option<Chunk>,
-    /// There is more, behind this.
+    /// If more rows remain, the key after which the next chunk starts.
     pub next: Option<Key>,
-    /// It ends before this row, which is damaged here.
+    /// The locally corrupt row before which the chunk ends, if any.
     pub damaged: Option<Row>,
-    /// It lacks what was damaged, since no replica has it.
+    /// True if the chunk omits corrupt records that no replica has.
     pub lacks_damaged: bool,
 }
 

@@ -1,7 +1,8 @@
-//! Group commit: which frames share one write and one sync, and what is durable. Decides only; a driver writes.
+//! Group commit. The log writer decides which frames share a write and a sync, and tracks the durable prefix of the
+//! log. The driver performs the I/O.
 //!
-//! Frames gather in the open extent while earlier ones are on their way to the device. There is no linger: the open
-//! extent is sealed as soon as the policy of [`LogWriter::may_seal`] lets it go.
+//! Frames accumulate in the open extent while earlier extents are in flight. There is no linger time: the open extent
+//! is sealed as soon as [`LogWriter::may_seal`] allows.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::log::extent::OpenExtent;
 use crate::log::space::Space;
 use crate::log::{Geometry, Lsn};
 
-/// An extent on its way to the device.
+/// An extent whose write is in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct InFlight {
     before: LogEnd,
@@ -27,43 +28,47 @@ struct InFlight {
     durable: bool,
 }
 
-/// An extent to write.
+/// A sealed extent that is ready to be written.
 #[derive(Debug)]
 pub struct Sealed {
-    /// Where.
+    /// The position of the extent.
     pub lsn: Lsn,
-    /// What.
+    /// The encoded extent.
     pub bytes: Bytes,
 }
 
-/// The writing end of the log.
+/// The writer of a shard's log.
 #[derive(Debug)]
 pub struct LogWriter {
     geometry: Geometry,
     pool: Arc<BufferPool>,
     open: OpenExtent,
     at: LogEnd,
-    /// In the order of their places.
+    /// In LSN order.
     in_flight: VecDeque<InFlight>,
     in_flight_max: usize,
-    /// Room that is kept in the open extent for what the seal adds.
+    /// Bytes reserved in the open extent for the entries and hard states that sealing adds.
     seal_bytes: usize,
-    /// The same where one shard has all groups. What is proposed here leaves so much, since a shard of another node may be that one.
+    /// The reservation of a shard that holds all groups. Local proposals leave this much, because a follower's shard
+    /// may hold all groups.
     seal_bytes_anywhere: usize,
-    /// An extent of this size is worth a write of its own beside others.
+    /// Minimum size in bytes at which an extent is written concurrently with others.
     parallel_bytes_min: usize,
-    /// Invariant: everything before it is durable, and `durable_end <= at.end`.
+    /// Invariant: the log is durable up to this position, and `durable_end <= at.end`.
     durable_end: Lsn,
-    /// The last extent only says that the one before it is durable.
+    /// True if the last extent is empty, and only records that its predecessor is durable.
     end_is_idle: bool,
 }
 
 impl LogWriter {
-    /// A writer that goes on at `at`. Extents hold up to `extent_bytes_max`, with what sealing them adds for so many groups; another node's may have to
-    /// hold the same beside what they add for as many as the last number says.
+    /// Returns a writer that continues the log at `at`.
+    ///
+    /// An extent holds at most `extent_bytes_max`, including the sealing overhead for `groups_count` groups. Its frames
+    /// must also fit on another node, together with the overhead for `all_groups_count` groups.
     ///
     /// # Panics
-    /// When that leaves no room for frames: see [`seal_bytes_max`].
+    ///
+    /// If the overhead leaves too little space for frames. See [`seal_bytes_max`].
     #[must_use]
     pub fn new(
         geometry: Geometry,
@@ -72,8 +77,8 @@ impl LogWriter {
         in_flight_max: usize,
     ) -> Self {
         let (seal_bytes, seal_bytes_anywhere) = (seal_bytes_max(groups_count), seal_bytes_max(all_groups_count));
-        assert!(seal_bytes_anywhere < extent_bytes_max / 2, "extents are there for records");
-        // Readers hold on to large extents through the tail cache, so the pool only serves the turnover.
+        assert!(seal_bytes_anywhere < extent_bytes_max / 2, "the sealing overhead must be less than half of an extent");
+        // The tail cache keeps large extents alive, so the pool only needs to cover the turnover.
         let pool = BufferPool::new(extent_bytes_max, in_flight_max + 2);
         let open = OpenExtent::new(&pool);
         Self {
@@ -91,62 +96,65 @@ impl LogWriter {
         }
     }
 
-    /// The extent that gathers frames.
+    /// Returns the open extent.
     pub const fn open(&mut self) -> &mut OpenExtent {
         &mut self.open
     }
 
-    /// Whether a frame with this payload fits beside what the seal itself adds.
+    /// Returns whether a locally proposed frame with this payload size fits, together with the sealing overhead.
     #[must_use]
     pub const fn has_room_for(&self, payload_bytes_max: usize) -> bool {
         self.open.has_room_for(payload_bytes_max + self.seal_bytes_anywhere)
     }
 
-    /// The same of what another node has had room for.
+    /// Returns whether a payload replicated from another node fits, together with this shard's sealing overhead.
     #[must_use]
     pub const fn has_room_for_another(&self, payload_bytes: usize) -> bool {
         self.open.has_room_for(payload_bytes + self.seal_bytes)
     }
 
-    /// Bytes of frames that an extent has room for beside what the seal adds.
+    /// Returns the bytes of frames that fit in an extent, excluding the sealing overhead.
     #[must_use]
     pub const fn frames_bytes_max(&self) -> usize {
         self.open.frames_bytes_max() - self.seal_bytes_anywhere - FRAME_HEADER_BYTES
     }
 
-    /// Whether nothing gathers and nothing is on its way.
+    /// Returns whether the open extent is empty and no write is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.in_flight.is_empty()
     }
 
-    /// Whether the last extent has no frames: it only says that the one before it is durable.
+    /// Returns whether the last extent is empty, and only records that its predecessor is durable.
     #[must_use]
     pub const fn end_is_idle(&self) -> bool {
         self.end_is_idle
     }
 
-    /// Whether something gathers.
+    /// Returns whether the open extent has any frames.
     #[must_use]
     pub const fn has_frames(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// Whether the device has room for another extent: always for a first one; beside others only for one that is worth
-    /// it, since each write brings a sync and small ones are better shared.
+    /// Returns whether the open extent should be written now.
+    ///
+    /// That is always so if no write is in flight. Otherwise the extent must be large, because each write costs a sync,
+    /// which small appends should share.
     #[must_use]
     pub fn may_seal(&self) -> bool {
         let in_flight = self.in_flight.len();
         in_flight == 0 || (in_flight < self.in_flight_max && self.open.len() >= self.parallel_bytes_min)
     }
 
-    /// Whether the device has room for one more extent, however small.
+    /// Returns whether another extent of any size may be put in flight.
     #[must_use]
     pub fn has_slot(&self) -> bool {
         planted!(self.in_flight.len() < self.in_flight_max, InFlightUnbounded => true)
     }
 
-    /// Whether the open extent may go though there be no slot: all that is on its way, with what the seal adds, is no more than a small one.
+    /// Returns whether the open extent may be written even without a slot, because all pending bytes and the sealing
+    /// overhead together are still small.
     #[must_use]
     pub fn has_spare_slot(&self) -> bool {
         self.is_small_with(self.seal_bytes)
@@ -157,27 +165,28 @@ impl LogWriter {
             && self.pending_bytes() + more_bytes as u64 <= self.parallel_bytes_min as u64
     }
 
-    /// Finds the place of the open extent, with what the seal adds; moves to the next segment when this one has too little
-    /// left. `None` when no segment is ready.
+    /// Chooses the position of the open extent, and moves to the next segment if the extent and its sealing overhead do
+    /// not fit. Returns `None` if no segment is prepared.
     pub fn place(&mut self, space: &mut Space) -> Option<Lsn> {
         let bytes = (self.open.extent_bytes() + crate::log::round_up(self.seal_bytes)) as u64;
         let fits = space.current().is_some_and(|segment| self.at.end.0 + bytes <= self.geometry.end(segment).0);
         (fits || self.leave(space)).then_some(self.at.end)
     }
 
-    /// Leaves the current segment, though there be room in it; false when no other is ready.
+    /// Moves to the next segment, even if the current one has space left. Returns false if no segment is prepared.
     pub fn leave(&mut self, space: &mut Space) -> bool {
         let Some(next) = space.advance() else { return false };
         self.at.end = self.geometry.start(next);
         true
     }
 
-    /// Seals the open extent at the place that [`LogWriter::place`] found and puts it on its way.
+    /// Seals the open extent at the position chosen by [`LogWriter::allocate_lsn`], and records it as in flight.
     ///
     /// # Panics
-    /// When there is no slot, or the extent does not fit where it was placed.
+    ///
+    /// If there is no slot, or the extent does not fit in its segment.
     pub fn seal(&mut self, written_ms: u64) -> Sealed {
-        assert!(self.has_slot() || self.is_small_with(0), "the caller looks at `may_seal` first");
+        assert!(self.has_slot() || self.is_small_with(0), "the caller checks `may_seal` first");
         let durable_lsn = planted!(self.durable_lsn(), DurableLsnAhead => self.at.end);
         let header = ExtentHeader::at(self.at, durable_lsn, written_ms);
         self.end_is_idle = self.open.is_empty();
@@ -190,14 +199,14 @@ impl LogWriter {
         Sealed { lsn: header.lsn, bytes }
     }
 
-    /// Notes that an extent is durable, in whatever order.
+    /// Records that an extent is durable. Extents may complete in any order.
     pub fn durable(&mut self, lsn: Lsn) {
-        let extent = self.in_flight.iter_mut().find(|e| e.lsn == lsn).expect("only what was written becomes durable");
+        let extent = self.in_flight.iter_mut().find(|e| e.lsn == lsn).expect("only an in-flight extent becomes durable");
         assert!(!extent.durable, "an extent becomes durable once");
         extent.durable = true;
     }
 
-    /// The next extent of the contiguous durable prefix, once.
+    /// Removes and returns the next extent of the contiguous durable prefix.
     pub fn pop_durable(&mut self) -> Option<Lsn> {
         if Mutation::AckNonContiguous.is_on() {
             let at = self.in_flight.iter().position(|e| e.durable)?;
@@ -213,47 +222,47 @@ impl LogWriter {
         Some(extent.lsn)
     }
 
-    /// Whether [`LogWriter::pop_durable`] has something.
+    /// Returns whether [`LogWriter::pop_durable`] would return an extent.
     #[must_use]
     pub fn has_durable(&self) -> bool {
         self.in_flight.front().is_some_and(|extent| extent.durable)
     }
 
-    /// Where the contiguous durable prefix ends, as the next extent will say.
+    /// Returns the end of the contiguous durable prefix, which the next extent's header records.
     #[must_use]
     pub const fn durable_lsn(&self) -> Lsn {
         self.durable_end
     }
 
-    /// Where recovery has to begin so that it sees all that is not applied yet.
+    /// Returns the position at which recovery must start in order to replay everything that is not yet applied.
     #[must_use]
     pub fn replay_from(&self) -> LogEnd {
         self.in_flight.front().filter(|_| !Mutation::ReplayTooLate.is_on()).map_or(self.at, |e| e.before)
     }
 
-    /// Bytes that gather or are on their way.
+    /// Returns the bytes in the open extent and in flight.
     #[must_use]
     pub fn pending_bytes(&self) -> u64 {
         let in_flight: u64 = self.in_flight.iter().map(|e| e.end.0 - e.lsn.0).sum();
         in_flight + self.open.len() as u64
     }
 
-    /// Where the next extent goes, unless it needs another segment.
+    /// Returns the position of the next extent, unless that extent needs a new segment.
     #[must_use]
     pub const fn end(&self) -> Lsn {
         self.at.end
     }
 }
 
-/// Room that entries and hard states of so many groups need when an extent is sealed.
+/// Returns the bytes that the entries and hard states of `groups_count` groups may need when an extent is sealed.
 #[must_use]
 pub const fn seal_bytes_max(groups_count: usize) -> usize {
     groups_count * GROUP_SEAL_BYTES
 }
 
-/// A group that has just been elected promises something, and has an empty entry and one that covers frames.
+/// The worst case is a newly elected leader, which writes a hard state, a no-op entry and an entry that covers frames.
 const GROUP_SEAL_BYTES: usize = 3 * FRAME_HEADER_BYTES + HARD_STATE_BYTES + 2 * ENTRY_BYTES;
-/// Extents in flight, however small, for which every driver has room.
+/// Upper bound on in-flight extents of any size. Every driver supports this many.
 pub(crate) const IN_FLIGHT_MAX: usize = 32;
 /// See [`LogWriter::may_seal`].
 const PARALLEL_BYTES_MIN: usize = 256 << 10;

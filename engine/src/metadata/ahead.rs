@@ -1,5 +1,8 @@
-//! What the leader of group 0 has promised of basins and access tokens and not applied yet: the overlay over its state. A row
-//! goes when the last entry that touches it is applied; taking all back is dropping it (like `stream/ahead.rs`).
+//! Pending basins and access tokens: an overlay of the changes that the metadata group's leader has proposed but not
+//! yet applied.
+//!
+//! A row is removed when the last entry that modifies it is applied. Dropping the overlay discards all pending changes.
+//! Streams have an equivalent overlay.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,28 +13,28 @@ use crate::event::TokenChange;
 use crate::metadata::tokens::Tokens;
 use crate::metadata::{Basin, Metadata};
 
-/// Basins that entries on their way touch.
+/// The basins that pending entries modify.
 #[derive(Debug, Default)]
 pub(crate) struct BasinsAhead {
     rows: BTreeMap<BasinName, BasinAhead>,
-    /// By so many there will be more than are agreed on.
+    /// Change in the number of basins once all pending entries are applied.
     grown: isize,
-    /// The last entry that puts any.
+    /// Index of the last entry that adds or replaces a basin.
     touched: u64,
-    /// The last incarnation given; 0 when none was.
+    /// The last basin ID allocated in this overlay, or 0.
     last_id: u64,
 }
 
 #[derive(Debug)]
 struct BasinAhead {
     basin: Basin,
-    /// It will be gone by an entry on its way. Until then its name is taken.
+    /// True if a pending entry removes the basin. Its name stays taken until then.
     is_going: bool,
     touched: u64,
 }
 
 impl BasinsAhead {
-    /// The basin of this name, and the entry after which that may be told.
+    /// Returns the basin with this name, and the index that must be applied before a reply may reveal it.
     #[must_use]
     pub(crate) fn get<'a>(&'a self, agreed: &'a Metadata, name: &BasinName) -> Option<(&'a Basin, u64)> {
         match self.rows.get(name) {
@@ -40,20 +43,22 @@ impl BasinsAhead {
         }
     }
 
-    /// How many there are, with those that are being deleted, and the entry after which that may be told. Without those that are
-    /// gone by an entry on its way: what comes behind it in the log does not find them.
+    /// Returns the number of basins, and the index that must be applied before a reply may reveal it.
+    ///
+    /// The count includes basins that are being deleted. It excludes basins that a pending entry removes, because later
+    /// entries will not see them.
     #[must_use]
     pub(crate) fn count(&self, agreed: &Metadata) -> (usize, u64) {
-        (agreed.len().checked_add_signed(self.grown).expect("what goes was there"), self.touched)
+        (agreed.len().checked_add_signed(self.grown).expect("only existing basins are removed"), self.touched)
     }
 
-    /// An incarnation for a new basin.
+    /// Allocates the ID of a new basin.
     pub(crate) fn allocate(&mut self, agreed: &Metadata) -> BasinId {
         self.last_id = self.last_id.max(agreed.last_id()) + 1;
         BasinId(self.last_id)
     }
 
-    /// A basin is added or replaced.
+    /// Stages the addition or replacement of a basin by entry `index`.
     pub(crate) fn put(&mut self, agreed: &Metadata, basin: Basin, index: u64) {
         let name = basin.info.name.clone();
         self.grown += isize::from(self.get(agreed, &name).is_none());
@@ -61,7 +66,7 @@ impl BasinsAhead {
         self.touched = index;
     }
 
-    /// A basin is about to be gone.
+    /// Stages the removal of a basin by entry `index`.
     pub(crate) fn purge(&mut self, agreed: &Metadata, name: &BasinName, index: u64) {
         let Some((basin, _)) = self.get(agreed, name) else { return };
         let row = BasinAhead { basin: basin.clone(), is_going: true, touched: index };
@@ -69,7 +74,7 @@ impl BasinsAhead {
         self.grown -= isize::from(!was_going);
     }
 
-    /// The entry `index` is applied, as far as this basin is concerned; there are by `grown` more now.
+    /// Records that entry `index` has been applied to this basin, which changed the number of basins by `count_delta`.
     pub(crate) fn applied(&mut self, name: &BasinName, index: u64, grown: isize) {
         self.grown -= grown;
         if self.rows.get(name).is_some_and(|row| row.touched <= index) {
@@ -77,37 +82,37 @@ impl BasinsAhead {
         }
     }
 
-    /// See `StreamsAhead::check`.
+    /// Checks the invariants. See `PendingStreams::check`.
     pub(crate) fn check(&self, agreed: &Metadata, applied: u64, last: u64) {
-        assert!(self.rows.values().all(|row| row.touched > applied && row.touched <= last), "rows are on their way");
+        assert!(self.rows.values().all(|row| row.touched > applied && row.touched <= last), "every row belongs to a pending entry");
         let grown = self.rows.iter().map(|(name, row)| match (agreed.get(name), row.is_going) {
             (Some(_), true) => -1,
             (None, false) => 1,
             (Some(_), false) | (None, true) => 0,
         });
-        assert_eq!(grown.sum::<isize>(), self.grown, "basins are counted");
+        assert_eq!(grown.sum::<isize>(), self.grown, "the basin count matches the rows");
     }
 }
 
-/// Access tokens that entries on their way touch.
+/// The access tokens that pending entries modify.
 #[derive(Debug, Default)]
 pub(crate) struct TokensAhead {
     rows: BTreeMap<TokenId, TokenAhead>,
-    /// By so many there will be more than are agreed on.
+    /// Change in the number of tokens once all pending entries are applied.
     grown: isize,
-    /// The last entry that changes any.
+    /// Index of the last entry that modifies a token.
     touched: u64,
 }
 
 #[derive(Debug)]
 struct TokenAhead {
-    /// `None` when it is being revoked.
+    /// `None` if the token is being revoked.
     token: Option<Arc<AccessToken>>,
     touched: u64,
 }
 
 impl TokensAhead {
-    /// The token of this id, and the entry after which that may be told.
+    /// Returns the token with this ID, and the index that must be applied before a reply may reveal the result.
     #[must_use]
     pub(crate) fn get<'a>(&'a self, agreed: &'a Tokens, id: &TokenId) -> (Option<&'a Arc<AccessToken>>, u64) {
         match self.rows.get(id) {
@@ -116,13 +121,13 @@ impl TokensAhead {
         }
     }
 
-    /// How many there are, and the entry after which that may be told.
+    /// Returns the number of tokens, and the index that must be applied before a reply may reveal it.
     #[must_use]
     pub(crate) fn count(&self, agreed: &Tokens) -> (usize, u64) {
-        (agreed.len().checked_add_signed(self.grown).expect("what goes was there"), self.touched)
+        (agreed.len().checked_add_signed(self.grown).expect("only existing tokens are removed"), self.touched)
     }
 
-    /// Whether there is another than this that may do everything, and whose time is not over.
+    /// Returns whether an unexpired administrator token other than `id` exists.
     #[must_use]
     pub(crate) fn has_other_administrator(&self, agreed: &Tokens, id: &TokenId, now_ms: u64) -> bool {
         let is_one =
@@ -131,7 +136,7 @@ impl TokensAhead {
         self.rows.values().filter_map(|row| row.token.as_ref()).chain(agreed).any(is_one)
     }
 
-    /// The one whose time was over first, if there is one.
+    /// Returns the token that expired first, if any has expired.
     #[must_use]
     pub(crate) fn expired(&self, agreed: &Tokens, now_ms: u64) -> Option<TokenId> {
         let agreed = agreed.iter().filter(|token| !self.rows.contains_key(&token.id));
@@ -140,7 +145,7 @@ impl TokensAhead {
         expired.min_by_key(|token| (token.expires_at_ms, &token.id)).map(|token| token.id.clone())
     }
 
-    /// A change is on its way.
+    /// Stages a change by entry `index`.
     pub(crate) fn stage(&mut self, agreed: &Tokens, change: &TokenChange, index: u64) {
         let (id, token) = match change {
             TokenChange::Put(token) => (&token.id, Some(Arc::clone(token))),
@@ -152,7 +157,7 @@ impl TokensAhead {
         self.touched = index;
     }
 
-    /// The entry `index` is applied, as far as this token is concerned; there are by `grown` more now.
+    /// Records that entry `index` has been applied to this token, which changed the number of tokens by `count_delta`.
     pub(crate) fn applied(&mut self, id: &TokenId, index: u64, grown: isize) {
         self.grown -= grown;
         if self.rows.get(id).is_some_and(|row| row.touched <= index) {
@@ -160,12 +165,12 @@ impl TokensAhead {
         }
     }
 
-    /// See `StreamsAhead::check`.
+    /// Checks the invariants. See `PendingStreams::check`.
     pub(crate) fn check(&self, agreed: &Tokens, applied: u64, last: u64) {
-        assert!(self.rows.values().all(|row| row.touched > applied && row.touched <= last), "rows are on their way");
+        assert!(self.rows.values().all(|row| row.touched > applied && row.touched <= last), "every row belongs to a pending entry");
         let grown =
             self.rows.iter().map(|(id, row)| isize::from(row.token.is_some()) - isize::from(agreed.get(id).is_some()));
-        assert_eq!(grown.sum::<isize>(), self.grown, "access tokens are counted");
+        assert_eq!(grown.sum::<isize>(), self.grown, "the token count matches the rows");
     }
 }
 
@@ -211,7 +216,7 @@ mod tests {
         assert!(ids(&tokens).is_empty());
         apply(&mut tokens, &mut ahead, &put, 3);
         assert_eq!((ids(&tokens), ahead.rows.len()), (vec!["a"], 0));
-        // Revoked and issued again while the first revocation is on its way.
+        // Revoke the token, and reissue it while the revocation is pending.
         ahead.stage(&tokens, &removed, 4);
         assert_eq!((ahead.get(&tokens, &a.id), ahead.count(&tokens).0), ((None, 4), 0));
         ahead.stage(&tokens, &put, 5);
@@ -219,7 +224,7 @@ mod tests {
         assert!(ids(&tokens).is_empty() && ahead.count(&tokens).0 == 1);
         apply(&mut tokens, &mut ahead, &put, 5);
         assert_eq!(ids(&tokens), ["a"]);
-        // What is dropped never was.
+        // Dropping the overlay discards the pending change.
         ahead.stage(&tokens, &removed, 6);
         ahead = TokensAhead::default();
         assert_eq!((ahead.count(&tokens), ahead.get(&tokens, &a.id)), ((1, 0), (Some(&a), 0)));

@@ -1,6 +1,7 @@
-//! Basins whose streams are to go: when the groups are told, and who has done it. Kept by the leader of group 0, which begins
-//! with all deleted basins; so what another has begun is done again. What it tells may get lost: a group that does not say that
-//! it has done it is told again, until it does.
+//! Progress of basin deletions: when to send `DropBasin` to the data groups, and which groups have confirmed.
+//!
+//! The leader of the metadata group keeps this state in memory. A new leader starts with all deleted basins, so it
+//! repeats any work of its predecessor. Messages can be lost, so each group is retried until it confirms.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,27 +9,26 @@ use model::{BasinId, BasinName, GroupId};
 
 use crate::metadata::Basin;
 
-/// Drops that wait for their time, or for groups.
+/// The basin deletions that wait for their start time or for confirmations.
 #[derive(Debug, Default)]
 pub(crate) struct Drops {
-    /// By the time at which groups are to be told, in seconds since the Unix epoch: for the first time, or again.
+    /// Ordered by the time of the first or next `DropBasin`, in seconds since the Unix epoch.
     waiting: BTreeSet<(u32, BasinId)>,
-    /// By basin.
     drops: BTreeMap<BasinId, Drop>,
 }
 
-/// A basin whose streams are to go.
+/// The progress of one basin's deletion.
 #[derive(Debug)]
 struct Drop {
     name: BasinName,
-    /// When groups are to be told.
+    /// Time of the next `DropBasin`, in seconds since the Unix epoch.
     at_s: u32,
-    /// Those that still have some; `None` before any was told.
+    /// The groups that have not confirmed, or `None` before the first `DropBasin`.
     groups: Option<Vec<GroupId>>,
 }
 
 impl Drops {
-    /// Lists a basin if it is being deleted, unless its streams are going already.
+    /// Schedules the deletion of a basin's streams if the basin is being deleted, unless that has already started.
     pub(crate) fn list(&mut self, basin: &Basin) {
         let Some(at_s) = basin.drop_at_s() else { return };
         let id = basin.info.id;
@@ -41,7 +41,7 @@ impl Drops {
         self.drops.insert(id, Drop { name: basin.info.name.clone(), at_s, groups: None });
     }
 
-    /// A basin is gone.
+    /// Forgets a basin that has been purged.
     pub(crate) fn remove(&mut self, basin: &Basin) {
         let id = basin.info.id;
         if let Some(Drop { at_s, .. }) = self.drops.remove(&id) {
@@ -49,31 +49,31 @@ impl Drops {
         }
     }
 
-    /// A basin whose time has come, and the groups that are to be told to drop its streams: of `all` those that have not said
-    /// that they did. Notes that they are told.
+    /// Returns a basin that is due, with the groups of `all` that have not confirmed, and schedules the next retry.
     pub(crate) fn start(&mut self, now_s: u32, all: &[GroupId]) -> Option<(BasinId, &[GroupId])> {
         let (at_s, id) = *self.waiting.first()?;
         if at_s > now_s {
             return None;
         }
         self.waiting.remove(&(at_s, id));
-        let drop = self.drops.get_mut(&id).expect("what waits is listed");
+        let drop = self.drops.get_mut(&id).expect("a scheduled deletion is registered");
         drop.at_s = now_s + AGAIN_S;
         self.waiting.insert((drop.at_s, id));
         Some((id, drop.groups.get_or_insert_with(|| all.to_vec())))
     }
 
-    /// The next time that [`Drops::start`] has something.
+    /// Returns the next time at which [`BasinDeletions::next_due`] returns a basin.
     #[must_use]
     pub(crate) fn next_s(&self) -> Option<u32> {
         self.waiting.first().map(|(at_s, _)| *at_s)
     }
 
-    /// Notes that a group has dropped a basin's streams; returns the basin's name when it was the last.
+    /// Records that a group has dropped a basin's streams. Returns the basin's name if this was the last group.
     pub(crate) fn dropped(&mut self, basin: BasinId, group: GroupId) -> Option<BasinName> {
         let Drop { name, at_s, groups } = self.drops.get_mut(&basin)?;
         let groups = groups.as_mut()?;
-        // A group may say it again. Only once does that end the basin: its name may be another's by then.
+        // Ignore duplicate confirmations. The basin must be purged only once, because a new basin may have its name by
+        // then.
         groups.remove(groups.binary_search(&group).ok()?);
         if !groups.is_empty() {
             return None;
@@ -83,7 +83,7 @@ impl Drops {
     }
 }
 
-/// A group that has not said that it is done is told again after so many seconds.
+/// Seconds after which `DropBasin` is resent to a group that has not confirmed.
 const AGAIN_S: u32 = 30;
 
 #[cfg(test)]
@@ -117,14 +117,14 @@ mod tests {
         assert_eq!(drops.start(10, &all), Some((BasinId(3), &all[..])));
         assert_eq!(drops.start(10, &all), None);
         drops.list(&basin(3, Some(9)));
-        assert_eq!(drops.next_s(), Some(20), "what is going is not listed again");
+        assert_eq!(drops.next_s(), Some(20), "a deletion in progress is not rescheduled");
         assert_eq!(drops.dropped(BasinId(3), GroupId(2)), None);
-        assert_eq!(drops.dropped(BasinId(3), GroupId(2)), None, "said again");
+        assert_eq!(drops.dropped(BasinId(3), GroupId(2)), None, "a duplicate confirmation is ignored");
         assert_eq!(drops.start(20, &all), Some((BasinId(2), &all[..])));
-        assert_eq!(drops.start(10 + AGAIN_S, &all), Some((BasinId(3), &all[..1])), "who has not said it is told again");
+        assert_eq!(drops.start(10 + AGAIN_S, &all), Some((BasinId(3), &all[..1])), "an unconfirmed group is retried");
         assert_eq!(drops.dropped(BasinId(3), GroupId(1)), Some(basin(3, None).info.name.clone()));
         assert_eq!(drops.dropped(BasinId(3), GroupId(1)), None, "only once");
-        assert_eq!(drops.next_s(), Some(20 + AGAIN_S), "nobody is left to be told");
+        assert_eq!(drops.next_s(), Some(20 + AGAIN_S), "a finished deletion is not retried");
         drops.remove(&basin(2, Some(19)));
         drops.remove(&basin(3, Some(9)));
         assert_eq!((drops.next_s(), drops.drops.len()), (None, 0));

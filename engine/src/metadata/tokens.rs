@@ -8,39 +8,39 @@ use model::{AccessToken, TokenId};
 
 use crate::event::TokenChange;
 
-/// All access tokens of the node. Lives in group 0, and is changed by entries that are applied.
+/// All access tokens. This state belongs to the metadata group, and changes only when an entry is applied.
 #[derive(Debug, Default)]
 pub struct Tokens {
     rows: BTreeMap<TokenId, Arc<AccessToken>>,
-    /// Those of them that may do everything. Kept, so that a revocation need not look at all tokens.
+    /// The tokens with full permissions, indexed so that a revocation need not scan all tokens.
     administrators: BTreeSet<TokenId>,
 }
 
 impl Tokens {
-    /// The token of this id.
+    /// Returns the token with this ID.
     #[must_use]
     pub fn get(&self, id: &TokenId) -> Option<&Arc<AccessToken>> {
         self.rows.get(id)
     }
 
-    /// How many there are.
+    /// Returns the number of tokens.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no tokens.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// Those that may do everything.
+    /// Returns the tokens with full permissions.
     pub(crate) fn administrators(&self) -> impl Iterator<Item = &Arc<AccessToken>> {
         self.administrators.iter().filter_map(|id| self.rows.get(id))
     }
 
-    /// Issues or revokes; returns by how many there are more.
+    /// Issues or revokes a token, and returns the change in the number of tokens.
     pub(crate) fn apply(&mut self, change: &TokenChange) -> isize {
         match change {
             TokenChange::Put(token) => {
@@ -58,24 +58,25 @@ impl Tokens {
         }
     }
 
-    /// All of them, in order of ids.
+    /// Returns all tokens in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<AccessToken>> {
         self.rows.values()
     }
 
-    /// Those behind this id.
+    /// Returns the tokens after `id`, in ID order.
     pub fn after(&self, id: Option<&TokenId>) -> impl Iterator<Item = &Arc<AccessToken>> {
         let from = id.map_or(Bound::Unbounded, Bound::Excluded);
         self.rows.range::<TokenId, _>((from, Bound::Unbounded)).map(|(_, token)| token)
     }
 
-    /// Proves what must hold of it. For tests and the simulator.
+    /// Checks the invariants, for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    ///
+    /// If an invariant is violated.
     pub(crate) fn check(&self) {
         let administrators = self.iter().filter(|token| token.is_administrator());
-        assert!(administrators.map(|token| &token.id).eq(&self.administrators), "administrators are known");
-        assert!(self.rows.iter().all(|(id, token)| *id == token.id), "a token is found by its id");
+        assert!(administrators.map(|token| &token.id).eq(&self.administrators), "the administrator index matches the tokens");
+        assert!(self.rows.iter().all(|(id, token)| *id == token.id), "a token is stored under its ID");
     }
 }

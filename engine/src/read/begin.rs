@@ -1,10 +1,10 @@
-//! Where a read begins.
+//! Resolution of the start position of a read.
 
 use model::{Position, Rejected};
 
 use crate::event::ReadStart;
 
-/// A number, and a timestamp to look for (s2-wire.md 4.5).
+/// Returns the sequence number at which a read starts, and the timestamp to seek from there, if any.
 pub(crate) fn begin(start: ReadStart, tail: Position, clamp: bool) -> Result<(u64, Option<u64>), Rejected> {
     match start {
         ReadStart::SeqNum(seq_num) if seq_num > tail.seq_num && !clamp => Err(Rejected::Unwritten(tail)),

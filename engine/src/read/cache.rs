@@ -1,4 +1,4 @@
-//! The newest extents, kept as they were written, so that followers read what is still in memory.
+//! The tail cache. It keeps the newest extents in memory, so that tailing readers need no disk reads.
 
 use std::collections::VecDeque;
 
@@ -6,19 +6,19 @@ use bytes::Bytes;
 
 use crate::log::Lsn;
 
-/// A suffix of the log, at most `bytes_max` of memory. What is older is read from the device.
+/// A suffix of the log that uses at most `bytes_max` of memory. Older data is read from the device.
 #[derive(Debug)]
 pub struct TailCache {
-    /// In order of place, without gaps but for the ends of segments.
+    /// In LSN order, and contiguous except at the ends of segments.
     extents: VecDeque<(Lsn, Bytes)>,
     bytes: usize,
     bytes_max: usize,
-    /// Memory that an extent really takes, when it keeps a whole buffer of the pool.
+    /// Size of a pooled buffer, which is the real memory cost of a large extent.
     buffer_bytes: usize,
 }
 
 impl TailCache {
-    /// An empty cache.
+    /// Returns an empty cache.
     #[must_use]
     pub const fn new(bytes_max: usize, buffer_bytes: usize) -> Self {
         Self { extents: VecDeque::new(), bytes: 0, bytes_max, buffer_bytes }
@@ -32,7 +32,7 @@ impl TailCache {
         }
     }
 
-    /// Adds the newest extent and lets go of the oldest.
+    /// Adds the newest extent, and evicts the oldest ones if the cache is over its limit.
     pub fn push(&mut self, lsn: Lsn, extent: Bytes) {
         assert!(self.extents.back().is_none_or(|(last, _)| *last < lsn), "extents come in order");
         self.bytes += self.cost(&extent);
@@ -43,7 +43,8 @@ impl TailCache {
         }
     }
 
-    /// The extent that holds `lsn`. `near` is the position of one that may be it, or 0; a search is made when it is not.
+    /// Returns the extent that contains `lsn`. `hint` is its likely position in the cache, or 0. A wrong hint costs a
+    /// binary search.
     #[must_use]
     pub fn at(&self, lsn: Lsn, near: usize) -> Option<Cached<'_>> {
         let holds =
@@ -58,35 +59,36 @@ impl TailCache {
         Some(Cached { position: at, searched, start: *start, extent, memory_bytes: self.cost(extent) })
     }
 
-    /// Whether `lsn` is in it.
+    /// Returns whether `lsn` is not older than the oldest cached extent.
     #[must_use]
     pub fn covers(&self, lsn: Lsn) -> bool {
         self.extents.front().is_some_and(|(oldest, _)| *oldest <= lsn)
     }
 
-    /// Memory it takes.
+    /// Returns the memory used, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// An extent in the cache.
+/// An extent in the tail cache.
 #[derive(Debug)]
 pub struct Cached<'a> {
-    /// Its position among the cached ones.
+    /// The extent's position in the cache.
     pub position: usize,
-    /// Whether it had to be searched for.
+    /// True if the lookup needed a binary search.
     pub searched: bool,
-    /// Where it begins.
+    /// The LSN of the extent.
     pub start: Lsn,
-    /// Its bytes.
+    /// The encoded extent.
     pub extent: &'a Bytes,
-    /// Memory that any slice of it keeps.
+    /// Bytes of memory that any slice of the extent pins.
     pub memory_bytes: usize,
 }
 
-/// Memory beside the bytes of an extent. The newest extent stays whatever the bound is, and may be full.
+/// Memory overhead per cached extent, in bytes. The newest extent is always kept, even if it has the maximum size and
+/// exceeds the limit.
 pub const OVERHEAD_BYTES: usize = 256;
 
 #[cfg(test)]
@@ -104,7 +106,7 @@ mod tests {
         let at = |lsn, near| cache.at(Lsn(lsn), near).map(|found| (found.start.0, found.searched));
         assert_eq!(at(4050, 1), Some((4000, false)));
         assert_eq!(at(4050, 0), Some((4000, true)));
-        assert_eq!([at(10, 0), at(4100, 1), at(5100, 2)], [None; 3], "before, between and behind");
+        assert_eq!([at(10, 0), at(4100, 1), at(5100, 2)], [None; 3], "before, between and after the extents");
         assert!(cache.bytes() <= 3 * (100 + OVERHEAD_BYTES));
     }
 }

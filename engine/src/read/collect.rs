@@ -1,6 +1,8 @@
-//! Cuts stored frames to a reader's limits and packs them into batches that fit the wire (s2-wire.md 2.6, 4.6).
-//! Whole frames pass without a look at their records; only the first and the last may have to be cut. A slice keeps the
-//! whole buffer that it is of, so what is less than a quarter of its buffer is copied.
+//! Assembly of a read reply. Applies the reader's limits to stored frames, and packs the records into batches that fit
+//! S2's wire limits.
+//!
+//! Whole frames pass through without parsing their records, and only the first and last frame may need to be split. A
+//! slice pins its whole buffer, so data that uses less than a quarter of its buffer is copied.
 
 use bytes::Bytes;
 use model::Position;
@@ -14,26 +16,26 @@ use crate::format::batch::{BatchPayload, UnknownBatch};
 use crate::format::frame::{FLAG_SPARSE, FrameHeader};
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
-/// Whether the collector wants more.
+/// Indicates whether the collector accepts more frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
-    /// Frames that follow are welcome.
+    /// The collector accepts further frames.
     More,
-    /// The answer is as large as it may be, or complete.
+    /// The reply is complete or has reached its maximum size.
     Full,
 }
 
-/// Why a frame is of no use.
+/// The reason why a frame cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreadable {
-    /// Its records cannot be told apart, or it is not the next of its stream: the piece of the log that it came in is not the
-    /// one that was asked for.
+    /// The records cannot be parsed, or the frame does not continue its stream, so the data is not the requested part
+    /// of the log.
     Damaged,
-    /// A later version wrote it.
+    /// The frame uses a feature that this version does not support.
     Unknown(UnknownBatch),
 }
 
-/// Gathers the answer to one read.
+/// Builds the reply to one read.
 #[derive(Debug)]
 pub struct Collector {
     next: u64,
@@ -44,7 +46,7 @@ pub struct Collector {
     until: Option<u64>,
     batches_max: usize,
     by_age: bool,
-    /// Of the frame that is offered.
+    /// Arrival time of the current frame.
     arrived_s: u32,
     batches: Vec<ReadBatch>,
     open: ReadBatch,
@@ -55,27 +57,27 @@ pub struct Collector {
     pinned_bytes: usize,
 }
 
-/// The buffer that frames are slices of at present, and what was taken of it.
+/// The buffer that the current frames are slices of, and the slices taken from it.
 #[derive(Debug, Default)]
 struct Buffer {
     memory_bytes: usize,
     taken_bytes: usize,
-    /// The slices: positions of the batch and of the run in it.
+    /// The location of each slice: the index of its batch, and of the run in that batch.
     slices: SmallVec<[(usize, usize); 2]>,
 }
 
-/// What a collector gathered.
+/// The output of a [`Collector`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Collected {
-    /// Batches, none empty.
+    /// The batches, none of which is empty.
     pub batches: Vec<ReadBatch>,
-    /// Where to go on.
+    /// The sequence number at which to continue.
     pub next_seq_num: u64,
-    /// A limit was reached or `until` was met.
+    /// True if a limit or `until` was reached.
     pub done: bool,
-    /// The timestamp that was looked for was not met yet.
+    /// True if the requested start timestamp has not been reached yet.
     pub seeking: bool,
-    /// Memory that the batches keep.
+    /// Bytes of memory that the batches pin.
     pub pinned_bytes: usize,
 }
 
@@ -84,8 +86,10 @@ const fn empty_batch() -> ReadBatch {
 }
 
 impl Collector {
-    /// Wants records from `next` on, the first of them with `seek` as its timestamp or a later one; none at or above
-    /// `tail`. Frames are offered in order, and the first of them holds `next` or ends before it.
+    /// Returns a collector for the records from `next` up to, but excluding, `tail`. If `seek` is set, skips records
+    /// until the first with at least that timestamp.
+    ///
+    /// Frames must be offered in order, and the first must contain `next` or end before it.
     #[must_use]
     pub fn new(next: u64, seek: Option<u64>, tail: u64, limits: ReadLimits) -> Self {
         let count_left = limits.count.unwrap_or(u64::MAX);
@@ -110,13 +114,13 @@ impl Collector {
         }
     }
 
-    /// The frames that follow are slices of a buffer of this many bytes.
+    /// Declares that the following frames are slices of a buffer of `memory_bytes`.
     pub fn enter(&mut self, memory_bytes: usize) {
         self.leave();
         self.buffer.memory_bytes = memory_bytes;
     }
 
-    /// Copies what was taken of the last buffer if that is too little to keep all of it.
+    /// Finishes the current buffer. Copies its slices if they are too small to justify pinning it.
     fn leave(&mut self) {
         let Buffer { memory_bytes, taken_bytes, slices } = &mut self.buffer;
         let pays = *taken_bytes * PINNED_FACTOR_MAX >= *memory_bytes;
@@ -128,22 +132,24 @@ impl Collector {
         *taken_bytes = 0;
     }
 
-    /// Whether it wants nothing more: a limit is met, the answer is as large as it may be, or nothing more is committed.
+    /// Returns whether the collector is finished: a limit is reached, the reply has its maximum size, or the read is at
+    /// the tail.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.done || self.batches.len() >= self.batches_max || self.next >= self.tail
     }
 
-    /// Whether all records below this number were offered.
+    /// Returns whether all records below `seq_num` have been offered.
     #[must_use]
     pub const fn has_come_to(&self, seq_num: u64) -> bool {
         self.next >= seq_num
     }
 
-    /// Offers a frame of the stream.
+    /// Offers the next frame of the stream.
     ///
     /// # Errors
-    /// When its records cannot be told apart or read by this version, or records between it and the one before are missing.
+    ///
+    /// If the frame is corrupt or unsupported, or records are missing between it and the previous frame.
     pub fn offer(&mut self, frame: &FrameHeader, payload: &Bytes) -> Result<Flow, Unreadable> {
         if self.is_full() {
             return Ok(Flow::Full);
@@ -187,7 +193,7 @@ impl Collector {
         Ok(self.flow())
     }
 
-    /// Offers frames, one after the other, until it wants no more; whether all of those could be read.
+    /// Offers frames until the collector is full. Returns whether all offered frames were readable.
     pub fn offer_all(&mut self, frames: &[(FrameHeader, Bytes)]) -> bool {
         let mut offers = frames.iter().map(|(frame, payload)| self.offer(frame, payload));
         offers.find(|offer| !matches!(offer, Ok(Flow::More))).is_none_or(|offer| offer.is_ok())
@@ -202,7 +208,7 @@ impl Collector {
         loop {
             let start = records.offset();
             let Some(record) = records.next() else {
-                // The last of its numbers may have none.
+                // The last sequence numbers of a sparse frame may have no records.
                 if frame.flags & FLAG_SPARSE != 0 {
                     self.next = frame.end_seq_num();
                 }
@@ -233,7 +239,7 @@ impl Collector {
         }
     }
 
-    /// Closes the open batch if this does not fit beside it; false when no further batch may be opened.
+    /// Closes the open batch if the given records do not fit in it. Returns false if no further batch may be opened.
     fn make_room(&mut self, count: u64, metered: u64, stored: usize) -> bool {
         let fits = self.open.records_count + count <= BATCH_RECORDS_MAX as u64
             && self.open.metered_bytes + metered <= BATCH_METERED_BYTES_MAX
@@ -245,7 +251,7 @@ impl Collector {
     }
 
     fn take(&mut self, run: Bytes, count: u64, metered: u64, last: Position) {
-        assert!(last.seq_num >= self.next, "a record is handed out once");
+        assert!(last.seq_num >= self.next, "a record is delivered only once");
         self.open_stored_bytes += run.len();
         if run.len() < SMALL_RUN_BYTES {
             self.small.extend_from_slice(&run);
@@ -280,7 +286,7 @@ impl Collector {
         self.open_stored_bytes = 0;
     }
 
-    /// The answer.
+    /// Returns the collected records.
     #[must_use]
     pub fn finish(mut self) -> Collected {
         self.leave();
@@ -295,12 +301,12 @@ impl Collector {
     }
 }
 
-/// Shorter runs are copied together: a slice would keep its whole extent in memory, and cost a write of its own.
+/// Shorter runs are copied together, because each slice would pin its whole extent and cost a separate write.
 const SMALL_RUN_BYTES: usize = 4096;
-/// Slices of a buffer that are together less than this part of it are copied. So an answer keeps at most this many times
-/// the memory of what is in it.
+/// Maximum ratio of pinned memory to data in a reply. Slices that together use a smaller share of their buffer are
+/// copied.
 const PINNED_FACTOR_MAX: usize = 4;
-/// Bytes of records in one wire batch; the rest of the frame is for the tail.
+/// Maximum bytes of records in one wire batch. The rest of the wire frame is reserved for the tail.
 const STORED_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX - 64;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Read limits as tables (s2-wire.md 4.5-4.6): three frames of records 0-4, 5-9, 10-14, each of 10 metered bytes, with
-//! timestamps 100 + 10 * number.
+//! Table tests of read limits. The default input is three frames with the records 0-4, 5-9 and 10-14. Each record has
+//! 10 metered bytes and the timestamp 100 + 10 * its sequence number.
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
@@ -135,7 +135,7 @@ fn a_producer_is_no_record_and_what_is_unknown_is_said() {
     };
     let produced = offer(FrameHeader { flags: FLAG_PRODUCER, ..plain }, [&producer[..], &records].concat());
     assert_eq!(produced, Ok("0 1 2 3 4 next 5".to_owned()));
-    let unknown = |header| offer(header, records.to_vec()).expect_err("it would be misread");
+    let unknown = |header| offer(header, records.to_vec()).expect_err("an unsupported frame is rejected");
     let kind = unknown(FrameHeader { payload_kind: 2, ..plain });
     assert_eq!(kind, Unreadable::Unknown(UnknownBatch::PayloadKind(2)));
     assert_eq!(unknown(FrameHeader { flags: 8, ..plain }), Unreadable::Unknown(UnknownBatch::Flags(8)));

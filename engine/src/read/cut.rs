@@ -1,4 +1,5 @@
-//! Makes a chunk for the tier of what a group has in a segment: the rows of its table say where that is.
+//! Construction of tier chunks. The main job gathers a group's frames from one segment, guided by the rows of the
+//! segment's table.
 
 mod rows;
 mod sorted;
@@ -19,10 +20,11 @@ use crate::read::cut::sorted::{Sorted, span_of};
 use crate::read::whole::{frames_of, remains_of};
 
 impl Merge {
-    /// Makes the new chunk of the objects of the old ones, each of them whole.
+    /// Builds the merged chunk from the complete objects of the input chunks.
     ///
     /// # Errors
-    /// What is damaged.
+    ///
+    /// If an input is corrupt.
     pub fn perform(
         &self,
         compression: Compression,
@@ -40,10 +42,11 @@ impl Merge {
 }
 
 impl WriteThrough {
-    /// Makes its objects, each with its name: the chunk of its frames, and its note, as far as it has these.
+    /// Builds the objects to upload, each with its key: the chunk if there are frames, and the note if there is one.
     ///
     /// # Errors
-    /// When they do not belong together.
+    ///
+    /// If the frames do not form a valid chunk.
     pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, String> {
         let mut frames: Vec<_> = self.frames.iter().collect();
         frames.sort_unstable_by_key(|(row, _)| row.key);
@@ -59,12 +62,13 @@ impl WriteThrough {
 }
 
 impl Cut {
-    /// Gathers the frames, with the blocks of tables that `block` gives and the parts of the segment that `log` gives,
-    /// or none when the device does not give it back. Returns what its group is to be told once the object is stored,
-    /// and the object.
+    /// Builds one chunk. Returns the result to report to the group after the upload, and the object.
+    ///
+    /// `block` reads table blocks. `log` reads ranges of the segment, and returns `None` for an unreadable range.
     ///
     /// # Errors
-    /// What `block` and `log` say.
+    ///
+    /// Any error from `block` or `log`.
     pub fn perform(
         &self,
         packing: Packing,
@@ -97,10 +101,12 @@ impl Cut {
         Ok((Stored { chunk, next, damaged, lacks_damaged }, object))
     }
 
-    /// The next chunk of the same job, unless this one meets damage: both may be made at the same time. See [`Cut::perform`] for `block`.
+    /// Returns the job for the next chunk, assuming that this chunk meets no corruption, so that both can be built
+    /// concurrently. See [`UploadJob::perform`] for `block`.
     ///
     /// # Errors
-    /// What that says.
+    ///
+    /// Any error from `block`.
     pub fn following(
         &self,
         packing: Packing,
@@ -124,10 +130,12 @@ impl Cut {
         })
     }
 
-    /// Does all of the job, one chunk after the other: `store` makes one and stores it. What was stored before a failure counts.
+    /// Runs the whole job sequentially. `store` builds and uploads one chunk. Returns the chunks that were uploaded
+    /// before any failure.
     ///
     /// # Errors
-    /// When the first one fails.
+    ///
+    /// If the first chunk fails.
     pub fn one_by_one(&self, mut store: impl FnMut(&Self) -> Result<Stored, String>) -> Result<Vec<Stored>, String> {
         let behind = |cut: &Self, stored: &Stored| cut.behind(stored.next.filter(|_| stored.damaged.is_none())?);
         let mut all = vec![store(self)?];
@@ -147,7 +155,7 @@ impl Cut {
         log: &mut impl FnMut(Piece) -> Result<Option<Bytes>, String>,
     ) -> Result<Put, String> {
         let lent = self.lent.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
-        // What nobody has is looked for here once more.
+        // If no replica has the frames, try the local copy once more.
         if let Some(frames) = lent.filter(|frames| !frames.is_empty()) {
             let pushed = frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]));
             return pushed.map(|()| Put::All).map_err(|error| error.to_string());
@@ -164,19 +172,19 @@ impl Cut {
             }
         };
         let frames = planted!(&frames[..], ChunkLacksFrame => &frames[usize::from(frames.len() > 1)..]);
-        // What is in the tier already is not stored again.
+        // Skip placeholders, whose records are already in the tier.
         for (header, payload) in frames.iter().filter(|(header, _)| !header.is_tiered()) {
             chunk.push(&row_of(header), &[&header.encode(), payload]).map_err(|error| error.to_string())?;
         }
         Ok(put)
     }
 
-    /// Where the segment begins in the log.
+    /// Returns the LSN of the start of the segment.
     const fn base(&self) -> Lsn {
         Lsn(self.segment.0 * self.geometry.segment_bytes)
     }
 
-    /// The blocks of the segment that have a part of it, and where they are in the log.
+    /// Reads the blocks of the segment that contain `part`, and returns them with their LSN.
     fn piece(
         &self,
         part: Range<u64>,
@@ -191,7 +199,7 @@ impl Cut {
     }
 }
 
-/// Removes from a chunk's row the leading frames whose records are all below `floor`.
+/// Removes from a chunk's row the leading frames whose records are all below `first_live_seq_num`.
 fn without_frames_below(mut row: Row, frames: &[u8], floor: u64) -> Row {
     let first_frame = |row: &Row| FrameHeader::decode(frames.get(usize::try_from(row.place.offset).ok()?..)?).ok();
     // A frame that cannot be decoded stays in the row, and fails verification later.
@@ -210,21 +218,21 @@ fn without_frames_below(mut row: Row, frames: &[u8], floor: u64) -> Row {
     row
 }
 
-/// Whether a row is long, and has hardly anything of others in between.
+/// Returns whether a row is large and contains almost no frames of other streams.
 const fn is_by_itself(row: &Row) -> bool {
     row.frames_bytes >= BY_ITSELF_BYTES_MIN && row.frames_bytes >= row.span_bytes - row.span_bytes / 8
 }
 
-/// What has gone into a chunk of a row.
+/// The part of a row that was added to a chunk.
 enum Put {
     All,
-    /// Records of it are damaged, and nobody has them: what is left, with gaps in between.
+    /// Some records are corrupt on all replicas. The intact frames were added, with markers for the lost ones.
     Remains,
-    /// Records of it are damaged, and others may have them.
+    /// Some records are corrupt, and another replica may have them. Nothing was added.
     Nothing,
 }
 
-/// What a row says that stands for one frame. Its place is the chunk's to know.
+/// Returns the index row of a single frame. The chunk builder fills in the location.
 pub(crate) fn row_of(frame: &FrameHeader) -> Row {
     let bytes = u32::try_from(frame.frame_bytes()).expect("a frame is a few MiB");
     Row {
@@ -242,7 +250,8 @@ pub(crate) fn row_of(frame: &FrameHeader) -> Row {
     }
 }
 
-/// Frames of small streams that are picked out of the log in one pass. With what says where they belong they take up to four times as much.
+/// Bytes of small streams' frames that are gathered in one pass over the log. With their metadata they take up to four
+/// times as much memory.
 const SORTED_BYTES: usize = 8 << 20;
-/// Shorter pieces take so long one by one that it is better to have them read ahead.
+/// Minimum size for reading a row on its own. Smaller reads are so slow individually that readahead is better.
 const BY_ITSELF_BYTES_MIN: u32 = 512 << 10;

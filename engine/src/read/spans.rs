@@ -1,5 +1,7 @@
-//! Walks the spans of index entries, and nothing between or behind them: a frame is believed because an entry of its stream
-//! covers it, and a step of the shard costs what the stream has, not what its neighbours have.
+//! Scanning of the log ranges (spans) that a stream's index entries cover.
+//!
+//! Nothing outside the spans is read. A frame is therefore trusted only if an index entry of its stream covers it, and
+//! the cost of a step depends on the stream and not on its neighbours.
 
 use bytes::Bytes;
 use model::{GroupId, StreamId};
@@ -11,43 +13,46 @@ use crate::read::collect::{Collector, Flow, Unreadable};
 use crate::read::walk::{Step, Walk};
 use crate::stream::index::IndexEntry;
 
-/// Where the bytes of the log are.
+/// The source of log bytes for a scan.
 #[derive(Debug)]
 pub enum Source<'a> {
-    /// The newest extents.
+    /// The tail cache.
     Memory(&'a TailCache),
-    /// A piece that was read from the device, and where it begins.
+    /// A range that was read from the device, with its starting LSN.
     Piece(Lsn, Bytes),
 }
 
-/// Why a walk stopped.
+/// The reason why a scan stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// All spans were seen, or all that the source has of them; they go on here.
+    /// The spans, or the source's part of them, are exhausted. The scan continues at this position.
     Here(Lsn),
-    /// The source ends within the frame at this place, which is so many bytes long as far as can be told.
+    /// The source ends within the frame at this position, which has at least this many bytes.
     CutOff(Lsn, usize),
-    /// The bytes at this place are not what was written.
+    /// The bytes at this position are corrupt.
     Damaged(Lsn),
-    /// The frame before this place is as it was written, by a later version that reads it.
+    /// The frame before this position is intact, but this version does not support it.
     Unknown(Lsn, UnknownBatch),
-    /// So many frames were looked at as may be in one step; the walk goes on here.
+    /// The step's budget is used up. The scan continues at this position.
     Paused(Lsn),
-    /// The collector wanted no more.
+    /// The collector is full.
     Full,
 }
 
-/// A stretch of the log without gaps.
+/// A contiguous range of the log in memory.
 struct Chunk {
     start: Lsn,
     bytes: Bytes,
-    /// See [`Source::chunk`].
+    /// The position hint for the next lookup. See [`LogSource::window_at`].
     near: usize,
 }
 
-/// Offers all frames of a stream from `from` on, within the spans of its `entries`, the first of which `from` lies in.
-/// Takes one of `looks_left` for each frame that is looked at, and some for each place that is searched for. Says where it
-/// stopped, and in which entry, by its first number: what was moved lies in any order.
+/// Offers a stream's frames to `collector`, starting at `from` and staying within the spans of `entries`. `from` must
+/// lie in the first entry.
+///
+/// Charges `budget` one unit per frame examined, and a few per cache search. Returns the outcome, and the first
+/// sequence number of the entry in which the scan stopped. The LSN alone does not identify the entry, because moved
+/// frames are not in sequence order.
 pub fn gather<'a>(
     entries: impl IntoIterator<Item = &'a IndexEntry>,
     from: Lsn,
@@ -61,7 +66,8 @@ pub fn gather<'a>(
     for entry in entries {
         let mut place = match last {
             None => from.max(entry.lsn),
-            // Numbers are dense: the span before lacks what the index says to be there, and another look would see the same.
+            // Sequence numbers are dense, so the previous span is missing records that the index lists. A retry would
+            // find the same.
             Some(last) if !collector.has_come_to(entry.first_seq_num) => {
                 return (Ended::Damaged(last.lsn), last.first_seq_num);
             }
@@ -118,7 +124,7 @@ impl Chunk {
 }
 
 impl Source<'_> {
-    /// Whether it has the byte at `place`.
+    /// Returns whether the source has the byte at `position`.
     #[must_use]
     pub fn holds(&self, place: Lsn) -> bool {
         match self {
@@ -127,7 +133,8 @@ impl Source<'_> {
         }
     }
 
-    /// The chunk that holds `place`. Extents that follow one another are found without a search, by the position `near`.
+    /// Returns the window that contains `position`. With the right `hint`, consecutive extents are found without a
+    /// search.
     fn chunk(&self, place: Lsn, near: usize, looks_left: &mut u32, collector: &mut Collector) -> Option<Chunk> {
         match self {
             Self::Memory(cache) => {
@@ -149,5 +156,5 @@ impl Source<'_> {
     }
 }
 
-/// A search among a hundred thousand extents costs about as much as so many frames.
+/// Cost of a cache search in frames. A search among a hundred thousand extents takes about as long as this many frames.
 const LOOKS_OF_A_SEARCH: u32 = 4;

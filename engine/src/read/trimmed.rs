@@ -1,9 +1,10 @@
-//! What trims took from readers that are attached. A session that had reached a position before a trim still gets what was
-//! appended before it, for a grace of 10 seconds; whoever comes later sees the trim, and so does whoever takes longer.
+//! The grace period after a trim. A read session that was already in progress can read the trimmed records for 10 more
+//! seconds. New readers, and sessions that take longer, see the trim.
 //!
-//! Kept are index entries, which keep their part of the log from being used again. Bounded: beyond [`ENTRIES_MAX`] of them the
-//! oldest trims go first, and when the log gets short all go, as they would at the end of their grace. It is in memory only;
-//! nobody is attached after a restart.
+//! The trimmed index entries are retained, which prevents their part of the log from being recycled. Beyond
+//! [`ENTRIES_MAX`] entries, the oldest trims expire early. When the log is short of space, all of them do.
+//!
+//! The state is only in memory, because no session survives a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,60 +13,63 @@ use smallvec::SmallVec;
 
 use crate::stream::index::IndexEntry;
 
-/// A stream of this shard.
+/// Identifies a stream within the shard.
 type Whose = (GroupId, StreamId);
 
-/// Index entries that are gone.
+/// Index entries that are no longer retained.
 pub type Released = Vec<IndexEntry>;
 
-/// A trim by a command that became durable.
+/// A trim command that has been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trim {
-    /// Of which stream.
+    /// The trimmed stream.
     pub stream: StreamId,
-    /// The trim point before it.
+    /// The previous trim point.
     pub from: u64,
-    /// The trim point that it set.
+    /// The new trim point.
     pub to: u64,
-    /// Whether it may have taken something whose entries had left memory.
+    /// True if the trim may cover records that are indexed only in tables.
     pub reaches_cold: bool,
-    /// The number behind the last entry that it dropped.
+    /// The sequence number after the last index entry that the trim removed.
     pub dropped_to: u64,
 }
 
-/// What is kept of all streams.
+/// The trimmed records of all streams that are still in their grace period.
 #[derive(Debug, Default)]
 pub struct Trimmed {
     streams: BTreeMap<Whose, Kept>,
-    /// All trims in the order of their ends, with the number of each. Those of streams that are gone stay until then.
+    /// All trims in order of expiry, as the expiry time, the stream and the trim's number. Trims of deleted streams
+    /// stay here until they expire.
     order: VecDeque<(u64, Whose, u64)>,
     entries_count: usize,
-    /// The sum over all streams.
+    /// The sum of `cold_trims` over all streams.
     cold_trims: usize,
     last_number: u64,
 }
 
-/// What is kept of one stream.
+/// The retained trimmed records of one stream.
 #[derive(Debug)]
 pub struct Kept {
-    /// The first record that can be read.
+    /// The first sequence number that is still readable.
     floor: u64,
-    /// With the number behind its last record. What has left memory may lie between two.
+    /// Each entry with the sequence number after its last record. Records that are indexed in tables may lie between
+    /// two entries.
     entries: VecDeque<(IndexEntry, u64)>,
-    /// In order: number, entries that it dropped, trim point that it set.
+    /// The trims in order, each as its number, the count of entries that it removed, and its new trim point.
     trims: VecDeque<(u64, usize, u64)>,
-    /// How many trims up to the last one that took something whose entries had left memory.
+    /// Number of trims up to and including the last one that covers records indexed in tables.
     cold_trims: usize,
 }
 
 impl Kept {
-    /// Whether some of it may be in tables only.
+    /// Returns whether some retained records may be indexed only in tables.
     #[must_use]
     pub const fn is_cold(&self) -> bool {
         self.cold_trims > 0
     }
 
-    /// The entry that has this number and those that follow without a gap, and the number behind them.
+    /// Returns the entry that contains `seq_num` and the contiguous entries after it, together with the sequence number
+    /// at which they end.
     #[must_use]
     pub fn entries_from(&self, seq_num: u64) -> Option<(impl Iterator<Item = &IndexEntry> + Clone, u64)> {
         let at = self.entries.partition_point(|(entry, _)| entry.first_seq_num <= seq_num).checked_sub(1)?;
@@ -82,13 +86,13 @@ impl Kept {
 }
 
 impl Trimmed {
-    /// What is kept of a stream whose record `seq_num` was trimmed, if that record is still there.
+    /// Returns the retained trims of a stream if its trimmed record `seq_num` is still readable.
     #[must_use]
     pub fn of(&self, whose: Whose, seq_num: u64) -> Option<&Kept> {
         self.streams.get(&whose).filter(|kept| kept.floor <= seq_num)
     }
 
-    /// Keeps what a trim dropped; returns what goes instead.
+    /// Retains the entries that a trim removed. Returns the entries that had to be released to stay within the limits.
     pub fn keep(
         &mut self,
         group: GroupId,
@@ -100,7 +104,7 @@ impl Trimmed {
         let mut released = Released::new();
         let mut from = trim.from;
         if entries.len() > ENTRIES_MAX {
-            // The newest are what those who are attached have not read yet.
+            // Keep the newest entries, which the active readers have not read yet.
             released = self.remove(whose);
             released.extend(entries.drain(..entries.len() - ENTRIES_MAX));
             from = entries[0].first_seq_num;
@@ -127,7 +131,7 @@ impl Trimmed {
         released
     }
 
-    /// Lets go of what was kept long enough.
+    /// Releases the trims whose grace period has ended.
     pub fn expire(&mut self, now_us: u64) -> Released {
         let mut released = Released::new();
         while self.order.front().is_some_and(|(end_us, ..)| *end_us <= now_us) {
@@ -136,8 +140,8 @@ impl Trimmed {
         released
     }
 
-    /// Lets go of every entry, and of what is in tables. A trim that took neither holds no part of the log, and is still kept
-    /// unless it came before one that did. Returns whether that freed anything as well.
+    /// Releases every trim that pins log space through index entries or tables, and all older trims. Newer trims that
+    /// pin nothing are kept. The flag is true if any log space was unpinned.
     pub fn clear(&mut self) -> (Released, bool) {
         let mut released = Released::new();
         let frees = self.holds_log();
@@ -147,25 +151,26 @@ impl Trimmed {
         (released, frees)
     }
 
-    /// Whether some part of the log stays in use for what is kept.
+    /// Returns whether retained records pin any part of the log.
     #[must_use]
     pub const fn holds_log(&self) -> bool {
         self.entries_count > 0 || self.cold_trims > 0
     }
 
-    /// Whether something is kept that is in tables only.
+    /// Returns whether any retained records are indexed only in tables.
     #[must_use]
     pub const fn has_cold(&self) -> bool {
         self.cold_trims > 0
     }
 
-    /// The first number of a stream that somebody may still read; its trim point if nothing is kept.
+    /// Returns the first sequence number of a stream that any reader may still read. This is `trim_point` if nothing is
+    /// retained.
     #[must_use]
     pub fn floor(&self, whose: Whose, trim_point: u64) -> u64 {
         self.streams.get(&whose).map_or(trim_point, |kept| kept.floor.min(trim_point))
     }
 
-    /// Lets go of what is kept of a stream.
+    /// Releases all retained entries of a stream.
     pub fn remove(&mut self, whose: Whose) -> Released {
         let Some(kept) = self.streams.remove(&whose) else { return Released::new() };
         self.entries_count -= kept.entries.len();
@@ -173,7 +178,7 @@ impl Trimmed {
         kept.entries.into_iter().map(|(entry, _)| entry).collect()
     }
 
-    /// When [`Trimmed::expire`] has something to do.
+    /// Returns the time at which [`TrimGrace::expire`] next has work.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
         self.order.front().map(|(end_us, ..)| *end_us)
@@ -182,7 +187,7 @@ impl Trimmed {
     fn end_oldest(&mut self, released: &mut Released) {
         let Some((_, whose, number)) = self.order.pop_front() else { return };
         let Some(kept) = self.streams.get_mut(&whose) else { return };
-        // A later stretch of trims of the same stream has other numbers.
+        // If the stream was removed and trimmed again, its current trims have other numbers.
         let Some((_, count, to)) = kept.trims.front().copied().filter(|(first, ..)| *first == number) else { return };
         kept.trims.pop_front();
         if kept.cold_trims > 0 {
@@ -193,17 +198,17 @@ impl Trimmed {
         self.entries_count -= count;
         kept.floor = to;
         if kept.trims.is_empty() {
-            assert!(kept.entries.is_empty(), "entries are kept for a trim");
+            assert!(kept.entries.is_empty(), "every retained entry belongs to a trim");
             self.streams.remove(&whose);
         }
     }
 }
 
-/// How long after a trim those who are attached may read what it took.
+/// The grace period after a trim, in microseconds.
 pub const GRACE_US: u64 = 10_000_000;
-/// Index entries kept in all.
+/// Maximum number of retained index entries across all streams.
 const ENTRIES_MAX: usize = 4096;
-/// Trims for which something is kept, in all.
+/// Maximum number of retained trims across all streams.
 const TRIMS_MAX: usize = 4096;
 
 #[cfg(test)]

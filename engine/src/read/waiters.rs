@@ -1,4 +1,4 @@
-//! Readers that wait for records, by stream. Bounded: one more than `readers_max` is turned away.
+//! Tailing readers that wait for new records, indexed by stream. The shard rejects readers beyond `readers_max`.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +12,23 @@ pub struct Waiters {
     streams: BTreeMap<ReplyTo, (GroupId, StreamId)>,
 }
 
-/// One that waits.
+/// A waiting reader.
 #[derive(Debug, Clone)]
 pub struct Waiter {
-    /// Where its answer goes.
+    /// The destination of the reply.
     pub to: ReplyTo,
-    /// What it wants.
+    /// The reader's request.
     pub follow: Follow,
 }
 
 impl Waiters {
-    /// Lets a reader wait.
+    /// Registers a waiting reader.
     pub fn add(&mut self, stream: (GroupId, StreamId), waiter: Waiter) {
         self.streams.insert(waiter.to, stream);
         self.by_stream.entry(stream).or_default().insert(waiter.to, waiter.follow);
     }
 
-    /// Lets a reader wait no more.
+    /// Removes a waiting reader.
     pub fn cancel(&mut self, to: ReplyTo) {
         let Some(stream) = self.streams.remove(&to) else { return };
         let Some(waiters) = self.by_stream.get_mut(&stream) else { return };
@@ -38,7 +38,7 @@ impl Waiters {
         }
     }
 
-    /// Takes all readers that wait on a stream.
+    /// Removes and returns all readers that wait on a stream.
     pub fn take(&mut self, stream: (GroupId, StreamId)) -> Vec<Waiter> {
         let waiters = self.by_stream.remove(&stream).unwrap_or_default().into_iter();
         waiters
@@ -49,30 +49,30 @@ impl Waiters {
             .collect()
     }
 
-    /// The streams of a group that somebody waits on.
+    /// Returns the streams of a group that have waiting readers.
     pub fn streams_of(&self, group: GroupId) -> impl Iterator<Item = StreamId> + '_ {
         self.by_stream.range((group, StreamId(0))..=(group, StreamId(u64::MAX))).map(|((_, stream), _)| *stream)
     }
 
-    /// Takes all readers that wait on streams of a group.
+    /// Removes and returns all readers that wait on the streams of a group.
     pub fn take_group(&mut self, group: GroupId) -> Vec<Waiter> {
         let streams: Vec<_> = self.streams_of(group).collect();
         streams.into_iter().flat_map(|stream| self.take((group, stream))).collect()
     }
 
-    /// Whether anybody waits on a stream.
+    /// Returns whether any reader waits on a stream.
     #[must_use]
     pub fn wait_on(&self, stream: (GroupId, StreamId)) -> bool {
         self.by_stream.contains_key(&stream)
     }
 
-    /// How many wait.
+    /// Returns the number of waiting readers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.streams.len()
     }
 
-    /// Whether nobody waits.
+    /// Returns whether no reader is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty()

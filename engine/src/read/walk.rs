@@ -1,5 +1,7 @@
-//! Walks a piece of the log and picks the frames of one stream out of it. It looks at each frame on its way, so whoever
-//! walks says how far, and how many frames he may look at.
+//! Iteration over the frames of one stream in a range of the log.
+//!
+//! The iterator must examine every frame in the range, so the caller bounds both the range and the number of frames
+//! examined.
 
 use std::ops::RangeInclusive;
 
@@ -11,37 +13,38 @@ use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameHeader, FrameKind, NotAFrame};
 use crate::log::{BLOCK_BYTES, Lsn};
 
-/// What comes next in a piece of the log.
+/// The result of advancing a [`FrameIter`].
 #[derive(Debug)]
 pub enum Step {
     /// A frame of the stream.
     Frame(FrameHeader, Bytes),
-    /// The piece ends within the frame at this place, which is so many bytes long as far as can be told.
+    /// The buffer ends within the frame at this position, which has at least this many bytes.
     CutOff(Lsn, usize),
-    /// The piece, or what was to be walked of it, ends before this place.
+    /// The buffer or the requested range ends at this position.
     End(Lsn),
-    /// So many frames were looked at as may be at a time; the walk goes on here.
+    /// The budget is used up. Iteration continues at this position.
     Paused(Lsn),
-    /// The bytes at this place are not what was written.
+    /// The bytes at this position are corrupt.
     Damaged(Lsn),
 }
 
-/// A walk over `bytes`, which begin at `base`.
+/// An iterator over the frames in `bytes`, which start at the LSN `base`.
 #[derive(Debug)]
 pub struct Walk {
     bytes: Bytes,
     base: Lsn,
     at: usize,
-    /// Where it stops, at most the end of `bytes`.
+    /// The offset at which iteration stops, at most the length of `bytes`.
     end: usize,
-    /// Whether payloads are proved: those that come from the device.
+    /// True if payload checksums are verified, as they are for data from the device.
     proves: bool,
     group: GroupId,
     streams: RangeInclusive<StreamId>,
 }
 
 impl Walk {
-    /// Begins at `from`, the place of a frame or an extent within `bytes`, and sees the frames that begin before `until`.
+    /// Returns an iterator over the frames that start between `from` and `until`. `from` must be the position of a
+    /// frame or an extent within `bytes`.
     #[must_use]
     pub fn new(
         bytes: Bytes,
@@ -55,19 +58,20 @@ impl Walk {
         Self { bytes, base, at, end, proves, group, streams: stream..=stream }
     }
 
-    /// Picks frames of the streams behind its own as well, up to this one.
+    /// Extends the filter to all stream IDs up to and including `last`.
     #[must_use]
     pub fn up_to(self, last: StreamId) -> Self {
         Self { streams: *self.streams.start()..=last, ..self }
     }
 
-    /// Where the walk is.
+    /// Returns the current position.
     #[must_use]
     pub const fn place(&self) -> Lsn {
         self.base.plus(self.at as u64)
     }
 
-    /// The next frame of the stream, or why there is none. Takes one of `looks_left` for each frame that it looks at.
+    /// Returns the next frame of the stream, or the reason why there is none. Charges `budget` one unit per frame
+    /// examined.
     pub fn step(&mut self, looks_left: &mut u32) -> Step {
         loop {
             let Some(rest) = self.bytes.get(self.at..).filter(|_| self.at < self.end) else {
@@ -106,7 +110,7 @@ impl Walk {
         }
     }
 
-    /// Steps over padding and an extent's header; false when no extent follows in the piece.
+    /// Skips padding and the next extent's header. Returns false if no extent follows in the buffer.
     fn next_extent(&mut self) -> bool {
         if self.bytes[self.at] != EXTENT_MAGIC_FIRST {
             let padding = self.place().0 % BLOCK_BYTES as u64;

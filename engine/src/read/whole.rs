@@ -1,4 +1,5 @@
-//! Stored frames for whoever writes them again elsewhere: all of a row, or none; and what was read of a stream.
+//! Extraction of raw frames for copying to another location, such as the cleaner, the tier or another replica. Also
+//! converts read results back into frames.
 
 use bytes::Bytes;
 use model::stored::{PayloadKind, StoredRecords};
@@ -11,7 +12,7 @@ use crate::log::{Geometry, Lsn};
 use crate::read::walk::{Step, Walk};
 use crate::stream::index::IndexEntry;
 
-/// The frames of a row, proved and complete; `None` when the piece has something else.
+/// Returns all frames of a row after verifying them, or `None` if any is missing or corrupt.
 pub(crate) fn frames_of(
     row: &Row,
     (base, piece): (Lsn, Bytes),
@@ -20,7 +21,7 @@ pub(crate) fn frames_of(
 ) -> Option<Vec<(FrameHeader, Bytes)>> {
     let entry = IndexEntry::of_row(row, geometry);
     let mut walk = Walk::new(piece, base, (entry.lsn, entry.end()), true, (row.key.group, row.key.stream));
-    // A row is copied whole, or not at all.
+    // A row is copied completely or not at all, so do not pause.
     let mut looks = u32::MAX;
     let next = || if let Step::Frame(header, payload) = walk.step(&mut looks) { Some((header, payload)) } else { None };
     let frames = whole_row(row, std::iter::from_fn(next))?;
@@ -28,7 +29,7 @@ pub(crate) fn frames_of(
     Some(frames)
 }
 
-/// The same out of the frames that its stream has in its span.
+/// Selects the frames of a row from the frames of its stream in its span. Returns `None` if they are incomplete.
 pub(crate) fn whole_row(
     row: &Row,
     mut there: impl Iterator<Item = (FrameHeader, Bytes)>,
@@ -37,7 +38,8 @@ pub(crate) fn whole_row(
     let (mut next, mut bytes) = (row.key.first_seq_num, 0);
     while next < row.end_seq_num {
         let (header, payload) = there.next()?;
-        // What was moved to this segment lies among its own frames, and comes before them.
+        // Skip frames that were moved into this segment. They are interleaved with the row's frames, but have lower
+        // sequence numbers.
         if header.end_seq_num() <= next {
             continue;
         }
@@ -51,7 +53,8 @@ pub(crate) fn whole_row(
     (next == row.end_seq_num).then_some(frames)
 }
 
-/// The frames of a damaged row that are still whole, and between them frames without records for those that are lost: whoever reads these is told so.
+/// Returns the intact frames of a corrupt row, with [`LOST`] frames in place of the missing records so that readers get
+/// an error for those.
 pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
     let (group, stream) = (row.key.group, row.key.stream);
     let gap = |from, to| {
@@ -73,7 +76,7 @@ pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geome
                 frames.push((header, payload));
             }
             Step::Frame(..) => {}
-            // The records of a frame are damaged, and it says where the next one is.
+            // Only the payload is corrupt, so the header still locates the next frame.
             Step::Damaged(place) if place < walk.place() => {}
             Step::Damaged(_) | Step::CutOff(..) | Step::End(_) | Step::Paused(_) => break,
         }
@@ -84,8 +87,10 @@ pub(crate) fn remains_of(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geome
     frames
 }
 
-/// What was read of a stream, from this number up to this one, as frames of another log: each a header, and what is behind it. `None` when a batch cannot
-/// be one: its numbers must not be taken for some without records.
+/// Converts a stream's read batches, from sequence number `from` up to `end`, into frames for another log. Each frame
+/// is a header and its payload runs.
+///
+/// Returns `None` if a batch cannot be converted, so that its records are not mistaken for a gap.
 pub(crate) fn frames_between(
     whose: (GroupId, StreamId),
     batches: &[ReadBatch],
@@ -104,13 +109,14 @@ pub(crate) fn frames_between(
     Some(frames)
 }
 
-/// Numbers without records: a frame, or several where one cannot have so many.
+/// Returns gap frames for sequence numbers without records. A range of more than `u32::MAX` numbers needs several
+/// frames.
 pub(crate) fn gaps(
     (group, stream): (GroupId, StreamId),
     first: Position,
     end: Position,
 ) -> impl Iterator<Item = FrameHeader> {
-    // Of those before the first record that is known nobody knows the time.
+    // The timestamps before the first known record are unknown.
     let timestamp = if first.timestamp == 0 { end.timestamp } else { first.timestamp };
     (first.seq_num..end.seq_num).step_by(u32::MAX as usize).map(move |seq_num| {
         let to = end.seq_num.min(seq_num.saturating_add(u32::MAX.into()));
@@ -145,7 +151,7 @@ mod tests {
     #[test]
     fn numbers_without_records_take_as_many_frames_as_they_need() {
         let end = Position { seq_num: 3 << 32, timestamp: 7 };
-        let frames = frames_between((GroupId(1), StreamId(2)), &[], (5, end)).expect("there is nothing to be read");
+        let frames = frames_between((GroupId(1), StreamId(2)), &[], (5, end)).expect("there are no batches to convert");
         let ends: Vec<u64> = frames.iter().map(|(frame, _)| frame.end_seq_num()).collect();
         let starts = frames.iter().map(|(frame, _)| frame.first_seq_num);
         assert!(starts.eq([5].into_iter().chain(ends[..ends.len() - 1].iter().copied())), "{ends:?}");

@@ -1,4 +1,4 @@
-//! What a read is answered with.
+//! Constructors for the replies to reads.
 
 use model::{Rejected, Unavailable};
 
@@ -6,12 +6,12 @@ use crate::event::{ReadReply, Reply};
 use crate::read::collect::Collected;
 use crate::stream::state::Stream;
 
-/// The answer at the tail: nothing yet, or 416 to those who will not wait.
+/// Returns the reply to a read at the tail: an empty reply if the reader may wait, otherwise an error (HTTP 416).
 pub(crate) fn at_tail(stream: &Stream, may_follow: bool) -> Reply {
     if may_follow { Reply::Read(nothing_of(stream)) } else { Reply::Failed(Rejected::Unwritten(stream.tail).into()) }
 }
 
-/// The answer to a reader that is turned away for now.
+/// Returns the retryable error for a reader that cannot be served now.
 pub(crate) fn busy() -> Reply {
     Reply::Failed(Unavailable::Busy { retry_after_ms: BUSY_RETRY_MS }.into())
 }
@@ -28,5 +28,5 @@ pub(crate) const fn nothing_of(stream: &Stream) -> ReadReply {
     ReadReply { stream: id, cipher, batches: Vec::new(), next_seq_num, tail, done, pinned_bytes }
 }
 
-/// What a reader that was turned away is told to wait.
+/// The retry delay suggested to a rejected reader.
 const BUSY_RETRY_MS: u32 = 1000;

@@ -1,4 +1,8 @@
-//! Appends: resolve, admit, stage; and how a missing stream comes to be.
+//! The start of the append path: resolves the stream, checks free space and the append's conditions, and stages the
+//! batch.
+//!
+//! This module also stages stream creation, which an append can trigger, and defines how much log space each kind of
+//! write must leave free.
 
 use model::mutation::{Mutation, planted};
 use model::record::Command;
@@ -13,23 +17,23 @@ use crate::stream::ahead::{Outlook, View};
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
-/// Why not, and when the state that says so is durable.
+/// A failure, and the apply point at which the state that caused it is durable. The reply waits for that point.
 pub(crate) type Refusal = (Failure, Ticket);
 
-/// What the log is used for, and so how much of it has to stay.
+/// The kind of a log write, which determines how much free space the write must leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Records, streams, basins, tokens: they take room for good.
+    /// Records, streams, basins and access tokens, which occupy space indefinitely.
     Data,
-    /// Configurations, fences, leases: little, but as often as somebody likes.
+    /// Configuration changes, fences and leases. They are small, but clients can send any number of them.
     Change,
-    /// Frames of other replicas, which a leader has had room for. What they leave is for votes.
+    /// Frames replicated from a leader, which had space for them. The space that they leave is for votes.
     Following,
-    /// Those of them that no quorum takes without this replica. They may have half a spare segment.
+    /// Replicated frames that cannot reach a quorum without this replica. They may use half of a spare segment.
     Needed,
-    /// Frames that are moved so that the segments they lie in come free.
+    /// Frames that the log cleaner relocates to free their segments.
     Moving,
-    /// Trims, deletions, revocations: they end.
+    /// Trims, deletions and revocations. Their number is bounded, so they may use all remaining space.
     Room,
 }
 
@@ -45,18 +49,19 @@ impl Purpose {
     }
 }
 
-/// Log kept for what the cleaner moves: a segment to move to, and one to go on in, since what was moved counts only once its segment
-/// has been left. Without it a log that is full of dead records would stay so.
+/// Returns the log space reserved for the cleaner: one segment to relocate frames into and one to continue in, because
+/// relocated frames take effect only after the writer has left their segment. Without this reserve, a log full of dead
+/// records could never be cleaned.
 pub(crate) const fn moving_bytes(segment_bytes: u64) -> u64 {
     2 * segment_bytes
 }
 
-/// With less room than this, appends are refused.
+/// Returns the amount of free space below which appends are rejected.
 pub(crate) const fn full_bytes(segment_bytes: u64) -> u64 {
     MARGIN_BYTES + Purpose::Data.leaves_bytes(segment_bytes)
 }
 
-/// A stream on this shard: the position of its group, and its incarnation.
+/// A stream on this shard: the index of its group and the ID of its incarnation.
 pub(crate) type Place = (usize, StreamId);
 
 impl Shard {
@@ -87,12 +92,14 @@ impl Shard {
         }
     }
 
-    /// Stages the batch, or names the stream that wants another cipher than the batch has. The one place that holds: no
-    /// clear record in a stream with a cipher, no sealed one in a stream without, none under another cipher.
+    /// Stages the batch, or returns the stream if the stream's cipher differs from the batch's.
+    ///
+    /// This is the only place that enforces that every record is encrypted with its stream's cipher, or is plaintext if
+    /// the stream has none.
     fn try_append(&mut self, now: Now, to: ReplyTo, arrived_us: u64, append: Append) -> Result<Option<Place>, Refusal> {
         let Append { target, batch, match_seq_num, fencing_token, create, session: _, origin } = append;
         if let Err(full) = self.check_space(self.purpose(&target, &batch)) {
-            // A stream of a class needs no room here.
+            // A stream on a storage-class shard needs no space here, so prefer the redirect.
             return Err(self
                 .find(&target)
                 .err()
@@ -124,7 +131,7 @@ impl Shard {
         Ok(None)
     }
 
-    /// What a batch would use the log for.
+    /// Classifies a batch by its effect on log space.
     fn purpose(&self, target: &Target, batch: &Batch) -> Purpose {
         if !batch.has_commands() || !batch.records().iter().all(|r| r.is_command) {
             return Purpose::Data;
@@ -162,7 +169,7 @@ impl Shard {
         }
     }
 
-    /// Refuses what takes log when there is none but the reserve, or no memory to index it.
+    /// Rejects a write if only reserved log space is left, or if there is no memory to index it.
     pub(crate) fn check_space(&mut self, purpose: Purpose) -> Result<(), Refusal> {
         let room = self.space.room_bytes(self.writer.end());
         if self.has_space(room, purpose) && self.peers.shortages.allow(purpose) {
@@ -172,7 +179,8 @@ impl Shard {
             return self.check_space(purpose);
         }
         self.stats.rejected_full_total += 1;
-        // That no segment, table or checkpoint can be opened now is not the log's fault, and nothing that a trim would help.
+        // A failure to open a segment, table or checkpoint does not mean that the log is full, and trimming would not
+        // help.
         let lacks_checkpoint = self.checkpoint.is_short_of_means && self.space.waits_for_checkpoint();
         let is_short_of_means = lacks_checkpoint
             || self.space.is_short_of_means()
@@ -190,13 +198,13 @@ impl Shard {
         Err((unavailable.into(), Ticket::AT_ONCE))
     }
 
-    /// Whether segments come free by themselves: something in them was trimmed, has expired or is moved elsewhere, and it takes a
-    /// while until that is known and in a checkpoint.
+    /// Returns true if segments are about to become free without client action. After records are trimmed, expire or
+    /// are relocated, it takes a while to detect that and to record it in a checkpoint.
     pub(crate) fn is_being_emptied(&self) -> bool {
         self.tables.is_emptying() || (self.space.waits_for_checkpoint() && !self.checkpoint.has_failed())
     }
 
-    /// The same; false when the refusal is on its way.
+    /// Like [`Self::check_space`], but sends the rejection to `to` and returns false on failure.
     pub(crate) fn may_use_space(&mut self, purpose: Purpose, to: ReplyTo, effects: &mut Effects) -> bool {
         match self.check_space(purpose) {
             Ok(()) => true,
@@ -207,36 +215,37 @@ impl Shard {
         }
     }
 
-    /// Whether there is log for it, and memory to index it, with `room` bytes to write.
+    /// Returns true if there is enough log space and index memory for `purpose`, given `free_bytes` of writable log.
     pub(crate) fn has_space(&self, room: u64, purpose: Purpose) -> bool {
         self.has_log(room, purpose) && !(purpose == Purpose::Data && self.is_index_full())
     }
 
-    /// Whether there is log for it.
+    /// Returns true if there is enough log space for `purpose`, given `free_bytes` of writable log.
     pub(crate) fn has_log(&self, room: u64, purpose: Purpose) -> bool {
         let mut leaves_bytes = purpose.leaves_bytes(self.geometry.segment_bytes);
         if purpose == Purpose::Moving && self.space.cannot_make() {
-            // What is moved gains nothing before its segment is left for another one: what is left is for trims and deletions.
+            // Relocation frees nothing until the writer moves to another segment, so keep the rest for trims and
+            // deletions.
             leaves_bytes = RESERVE_BYTES;
         }
         if matches!(purpose, Purpose::Data | Purpose::Change) && self.space.cannot_make() {
-            // What is not to be had cannot be kept, and comes back without our doing.
+            // Segments that cannot be created cannot be reserved, and that space returns without the cleaner's help.
             leaves_bytes -= moving_bytes(self.geometry.segment_bytes);
         }
         if matches!(purpose, Purpose::Data | Purpose::Change | Purpose::Following) {
             leaves_bytes += self.space.spare_bytes();
         }
         let needed = self.writer.pending_bytes() + MARGIN_BYTES + leaves_bytes;
-        // A log that is still getting its first segment is not full: the request waits in the open extent.
+        // A log that is still preparing its first segment is not full: the request waits in the open extent.
         room >= needed || (self.space.current().is_none() && room > 0)
     }
 
-    /// Whether the index has all the memory that it may have, and tables do not take its entries: they cannot be written.
+    /// Returns true if the index is at its memory limit and its entries cannot be flushed to tables.
     pub(crate) fn is_index_full(&self) -> bool {
         self.index_bytes >= self.config.index_bytes_max && self.tables.is_behind()
     }
 
-    /// The stream to append to, created if it is missing and may be.
+    /// Returns the stream to append to. Creates a missing stream if `create` is given.
     pub(crate) fn resolve_to_write(
         &mut self,
         now: Now,
@@ -257,14 +266,14 @@ impl Shard {
         }
     }
 
-    /// The stream of this name (and incarnation, if the target has one), in whatever state.
+    /// Finds the stream with the target's name, and its incarnation if specified, in any lifecycle state.
     pub(crate) fn find(&self, target: &Target) -> Result<Option<Place>, Refusal> {
         if self.is_draining {
             return Err((Unavailable::Draining.into(), Ticket::AT_ONCE));
         }
-        let group = self.state.group(target.group).expect("the router sends a stream to the shard of its group");
+        let group = self.state.group(target.group).expect("the router sends requests to the shard that hosts their group");
         if let Some(id) = target.incarnation {
-            // The number alone is no proof: a leader that lost what it had given a number to has it given again.
+            // The ID alone is not enough: if a leader's uncommitted creation is lost, its ID is assigned again.
             let is_meant = |stream: &Stream| stream.basin == target.basin_id && stream.name == target.stream;
             return match self.state.groups[group].view(id) {
                 Some(view) if is_meant(view.agreed) => Ok(Some((group, id))),
@@ -275,18 +284,18 @@ impl Shard {
         self.unless_elsewhere(target, found.map(|id| (group, id)))
     }
 
-    /// A stream as its leader sees it: with what is on its way.
+    /// Returns the leader's view of a stream, which includes pending changes.
     pub(crate) fn stream(&self, (group, id): Place) -> View<'_> {
-        self.state.groups[group].view(id).expect("a place that was just found")
+        self.state.groups[group].view(id).expect("the stream was just resolved")
     }
 
-    /// When all that is seen of a stream now is agreed on.
+    /// Returns the apply point of all currently pending changes to a stream.
     pub(crate) fn ticket(&self, place: Place) -> Ticket {
         Ticket { group: place.0, index: self.stream(place).touched() }
     }
 
-    /// When a stream may be told of: at once, but for one that is being created. Until that is durable its number may yet become
-    /// another's.
+    /// Returns the apply point after which the stream's ID may be sent to a client. Only a pending creation has to
+    /// wait: until it is durable, its ID may still be assigned to another stream.
     fn ticket_of_existence(&self, place: Place) -> Ticket {
         match self.stream(place).outlook() {
             Outlook::Creating if !Mutation::OpenedEarly.is_on() => self.ticket(place),
@@ -298,7 +307,7 @@ impl Shard {
         }
     }
 
-    /// Stages a creation; the stream takes appends at once.
+    /// Stages the creation of a stream, which accepts appends immediately.
     pub(crate) fn stage_create(
         &mut self,
         now: Now,
@@ -311,7 +320,7 @@ impl Shard {
         if self.state.streams_count() >= self.config.streams_max {
             return Err((Rejected::TooManyStreams.into(), Ticket::AT_ONCE));
         }
-        let group = self.state.group(target.group).expect("the router sends a stream to the shard of its group");
+        let group = self.state.group(target.group).expect("the router sends requests to the shard that hosts their group");
         if self.state.refuses(group, target.basin_id) {
             return Err((Rejected::BasinDeleting(target.basin.clone()).into(), Ticket::AT_ONCE));
         }
@@ -320,7 +329,8 @@ impl Shard {
         let (ahead, agreed) = self.state.groups[group].faces();
         let Some(id) = ahead.streams.allocate(&agreed.catalog) else {
             let why =
-                "four billion streams were made beside this one, and there is no number left for it: take another name";
+                "the group that this name maps to has used all of its four billion stream IDs; choose another \
+                 stream name";
             return Err((Rejected::Invalid(why.to_owned()).into(), Ticket::AT_ONCE));
         };
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, now.wall_ms);
@@ -351,13 +361,14 @@ pub(crate) fn deleting(target: &Target) -> Failure {
     Rejected::StreamDeleting(target.basin.clone(), target.stream.clone()).into()
 }
 
-/// What is told to whoever found no room since descriptors or memory are short: segments are tried again as often.
+/// The retry delay when file descriptors or memory are exhausted. Segment preparation is retried at the same interval.
 const SHORTAGE_RETRY_MS: u32 = 1000;
-/// What is told to whoever found no room while some is being made: a checkpoint takes some milliseconds.
+/// The retry delay while space is being reclaimed. A checkpoint takes a few milliseconds.
 const EMPTIED_RETRY_MS: u32 = 100;
-/// Log kept for what is not data.
+/// Log space reserved for writes other than data.
 const RESERVE_BYTES: u64 = 4 << 20;
-/// The last of it is for what makes room only: else a thousand changes of a configuration close a full log for good.
+/// The part of the reserve that only space-reclaiming writes may use. Otherwise, repeated configuration changes could
+/// block a full log permanently.
 const LAST_BYTES: u64 = 256 << 10;
-/// Log that the extents on their way may need beside their frames: ends of segments.
+/// Log space that in-flight extents may need in addition to their frames, for the unused ends of segments.
 const MARGIN_BYTES: u64 = 3 << 20;

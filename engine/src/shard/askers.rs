@@ -1,5 +1,7 @@
-//! Through which node the clients of a group come. Best that node leads it: what they ask goes to no other node and back, and they do not notice
-//! when another one stops.
+//! Client locality: tracks which node a group's clients connect to.
+//!
+//! That node is the preferred leader. Its clients avoid a forwarding round trip and are unaffected when another node
+//! fails.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +9,10 @@ use replication::ReplicaId;
 
 use crate::event::Op;
 
-/// Of one group, while this node leads it.
+/// Request counts of one group, kept while this node leads the group.
 #[derive(Debug, Default)]
 pub(crate) struct Askers {
-    /// Requests by the node that they came through, since the last look.
+    /// Requests in the current window, by the node that received them from the client.
     counts: BTreeMap<ReplicaId, u64>,
     looked_us: u64,
     busy_us: u64,
@@ -18,13 +20,13 @@ pub(crate) struct Askers {
 }
 
 impl Askers {
-    /// A request has come.
+    /// Counts a request that arrived through the given node.
     pub(crate) fn came(&mut self, through: ReplicaId) {
         *self.counts.entry(through).or_default() += 1;
     }
 
-    /// The node that should lead: the one through which most come, or `home` when none stands out, and when nobody has come for a while. `None` until
-    /// it has been looked at for long enough.
+    /// Returns the preferred leader: the node that receives at least three quarters of the requests. Returns `home` if
+    /// no node does or the group has been idle for a while, and `None` until the first window has ended.
     pub(crate) fn wanted(&mut self, now_us: u64, home: ReplicaId) -> Option<ReplicaId> {
         if self.looked_us == 0 {
             self.looked_us = now_us;
@@ -53,11 +55,11 @@ pub(crate) const fn counts_as_load(op: &Op) -> bool {
     !opens_tailing_read && !matches!(op, Op::Follow(_))
 }
 
-/// How long requests are counted.
+/// The length of the counting window.
 const LOOK_US: u64 = 2_000_000;
-/// Fewer in that time are worth no change.
+/// The minimum number of requests in a window that justifies moving the group.
 const BUSY_MIN: u64 = 20;
-/// Clients that pause for less find the group where it was.
+/// The idle time after which a group returns to its home node.
 const QUIET_US: u64 = 30_000_000;
 
 #[cfg(test)]
@@ -67,7 +69,7 @@ mod tests {
     const HOME: ReplicaId = ReplicaId(1);
     const OTHER: ReplicaId = ReplicaId(2);
 
-    /// What is wanted after so many requests through either.
+    /// Returns the preferred leader after a window with the given request counts.
     fn after(askers: &mut Askers, now_us: &mut u64, through_home: u64, through_other: u64) -> Option<ReplicaId> {
         (0..through_home).for_each(|_| askers.came(HOME));
         (0..through_other).for_each(|_| askers.came(OTHER));
@@ -78,12 +80,12 @@ mod tests {
     #[test]
     fn a_group_goes_where_its_clients_are_and_home_when_they_are_gone() {
         let (mut askers, mut now_us) = (Askers::default(), 1);
-        assert_eq!(askers.wanted(now_us, HOME), None, "nothing is known yet");
+        assert_eq!(askers.wanted(now_us, HOME), None, "the first window has not ended");
         assert_eq!(after(&mut askers, &mut now_us, 10, 90), Some(OTHER));
         assert_eq!(after(&mut askers, &mut now_us, 0, 0), Some(OTHER), "a pause");
-        assert_eq!(after(&mut askers, &mut now_us, 50, 50), Some(HOME), "nobody stands out");
+        assert_eq!(after(&mut askers, &mut now_us, 50, 50), Some(HOME), "no node dominates");
         assert_eq!(after(&mut askers, &mut now_us, 0, 100), Some(OTHER));
         now_us += QUIET_US;
-        assert_eq!(after(&mut askers, &mut now_us, 0, 1), Some(HOME), "one is no crowd");
+        assert_eq!(after(&mut askers, &mut now_us, 0, 1), Some(HOME), "one request is below the threshold");
     }
 }

@@ -1,8 +1,13 @@
-//! Before a leader tells what only a leader can know, a quorum says that it still is one: another may have been elected, and have served
-//! since. Tails, reads and refusals wait for that, appends do not: what is committed is true by itself.
+//! ReadIndex: leadership confirmation for linearizable reads.
 //!
-//! A round is one question to all replicas of a group. It is good for all requests that came before it was begun, and begun only when an
-//! answer waits for it: an append that is done needs none.
+//! A leader may have been replaced without knowing it. Before it sends a reply that depends on its state being current
+//! (a tail, a read or a rejection), it confirms its leadership with a quorum. Successful appends need no confirmation,
+//! because a committed entry is valid regardless of who leads.
+//!
+//! A round is one heartbeat exchange with all replicas of a group. It covers every request that arrived before the
+//! round started, and it starts only when a reply is waiting for it.
+//!
+//! See Ongaro's dissertation, section 6.4.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +18,19 @@ use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::Shard;
 use crate::shard::follow::not_leading;
 
-/// The questions of all groups that this node leads.
+/// The ReadIndex state of all groups that this node leads.
 #[derive(Debug, Default)]
 pub(crate) struct Barrier {
     rounds: BTreeMap<usize, Rounds>,
-    /// Requests that are not answered, each with its group and the round that has to come back first.
+    /// Requests without a reply, each with its group and the round that must be confirmed first.
     requests: BTreeMap<ReplyTo, (usize, u64)>,
-    /// Groups with answers that wait for a round that is not begun.
+    /// Groups with replies that wait for a round that has not started.
     asking: BTreeSet<usize>,
-    /// Answers that wait for their round, by group.
+    /// Replies that wait for their round, by group.
     held: BTreeMap<usize, Vec<(ReplyTo, Reply)>>,
 }
 
-/// Of one group, while this node leads it.
+/// The round counters of one group, kept while this node leads the group.
 #[derive(Debug, Default)]
 struct Rounds {
     begun: u64,
@@ -34,7 +39,7 @@ struct Rounds {
 }
 
 impl Barrier {
-    /// A request for a group that this node leads has come.
+    /// Registers a request for a group that this node leads.
     pub(crate) fn came(&mut self, group: usize, to: ReplyTo) {
         let next = self.rounds.entry(group).or_default().begun + 1;
         self.requests.insert(to, (group, next));
@@ -53,7 +58,7 @@ impl Barrier {
         }
     }
 
-    /// Nobody waits for the answer any more.
+    /// Forgets a request whose client no longer waits for the reply.
     pub(crate) fn forget(&mut self, to: ReplyTo) {
         if let Some((group, _)) = self.requests.remove(&to)
             && let Some(held) = self.held.get_mut(&group)
@@ -62,7 +67,7 @@ impl Barrier {
         }
     }
 
-    /// Another node leads the group: nothing that was not told is told, though it come later.
+    /// Handles the loss of leadership. Every outstanding request is redirected, even if its reply is produced later.
     fn lose(&mut self, group: usize) {
         self.rounds.remove(&group);
         self.asking.remove(&group);
@@ -71,12 +76,12 @@ impl Barrier {
         }
     }
 
-    /// Gives back the answers of a group that are held: what still has to wait is held again at the end of the step.
+    /// Releases the held replies of a group. Replies that must still wait are held again at the end of the step.
     fn release(&mut self, group: usize, effects: &mut Effects) {
         self.held.remove(&group).into_iter().flatten().for_each(|(to, reply)| effects.reply(to, reply));
     }
 
-    /// Whether this answer has to wait. One that goes out is forgotten.
+    /// Returns true if the reply must wait for a round. Otherwise, unregisters the request.
     fn holds(&mut self, to: ReplyTo, reply: &Reply) -> bool {
         let Some((group, round)) = self.requests.get(&to) else { return false };
         let is_true_anyway = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
@@ -93,14 +98,14 @@ impl Barrier {
 }
 
 impl Shard {
-    /// At the end of a step: holds back what has to wait, and begins the rounds that it waits for.
+    /// Holds back the replies of this step that need confirmation, and starts the rounds that they wait for.
     pub(crate) fn ask_whether_leading(&mut self, effects: &mut Effects) {
         if self.config.voters.is_sole() {
             return;
         }
         let barrier = &mut self.peers.barrier;
         for (to, reply) in effects.hold(|to, reply| barrier.holds(to, reply)) {
-            let (group, round) = *barrier.requests.get(&to).expect("only answers to requests are held");
+            let (group, round) = *barrier.requests.get(&to).expect("only replies to registered requests are held");
             if round == LOST {
                 barrier.requests.remove(&to);
                 effects.reply(to, not_leading());
@@ -108,7 +113,7 @@ impl Shard {
                 barrier.held.entry(group).or_default().push((to, reply));
             }
         }
-        // One at a time: requests gather meanwhile, and share the next.
+        // Run one round per group at a time. Requests that arrive meanwhile share the next round.
         let asking: Vec<usize> = barrier.asking.iter().copied().collect();
         for group in asking {
             let rounds = self.peers.barrier.rounds.entry(group).or_default();
@@ -121,7 +126,7 @@ impl Shard {
         }
     }
 
-    /// A quorum has said that this node led the group when the round was begun.
+    /// Handles a quorum's confirmation that this node was the leader when `round` started.
     pub(crate) fn still_leads(&mut self, group: usize, round: u64, effects: &mut Effects) {
         let barrier = &mut self.peers.barrier;
         let Some(rounds) = barrier.rounds.get_mut(&group) else { return };
@@ -130,21 +135,21 @@ impl Shard {
         barrier.release(group, effects);
     }
 
-    /// Another node leads the group now.
+    /// Fails the group's held replies with a redirect after this node has lost leadership.
     pub(crate) fn leads_no_more(&mut self, group: usize, effects: &mut Effects) {
         self.peers.barrier.lose(group);
         self.peers.barrier.release(group, effects);
     }
 
-    /// Answers what an entry has done that is applied: that is so, whoever leads.
+    /// Sends the reply for an applied entry. It is valid regardless of who leads, so it needs no ReadIndex round.
     pub(crate) fn answer_done(&mut self, to: ReplyTo, reply: Reply, effects: &mut Effects) {
         if !self.config.voters.is_sole() {
-            // It is not held: what is answered here was not answered before.
+            // The reply cannot be in `held`, because this is the first reply to the request.
             self.peers.barrier.requests.remove(&to);
         }
         effects.reply(to, reply);
     }
 }
 
-/// The round of requests that came while this node led, and are not answered now that it does not.
+/// The round that marks requests that were outstanding when this node lost leadership.
 const LOST: u64 = u64::MAX;

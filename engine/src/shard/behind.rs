@@ -1,6 +1,10 @@
-//! What replicas that are behind are sent: entries that others have already, so that nobody waits for them. They go in the order of the
-//! log, so that it is read once for all groups, and few at a time: links and disks are free for what is appended meanwhile. A node that does
-//! not come nearer so gets more of them.
+//! Follower catch-up: paces the committed entries that are sent to lagging followers.
+//!
+//! A quorum already has these entries, so no client waits for them. They are sent in log order, so that the log is read
+//! once for all groups, and only a few messages at a time, so that the network and disks stay available for new
+//! appends. The window grows for a follower that is not catching up fast enough.
+//!
+//! See ADR 0021.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,31 +14,31 @@ use replication::{Message, MessageKind, ReplicaId};
 use crate::event::{Now, ReadFailure};
 use crate::log::Lsn;
 
-/// Each node that is behind.
+/// The catch-up state of each lagging follower.
 #[derive(Debug, Default)]
 pub(crate) struct Behind(BTreeMap<ReplicaId, Lane>);
 
 #[derive(Debug, Default)]
 struct Lane {
-    /// What follows, of each group in order.
+    /// Messages waiting to be sent, in order, by group.
     held: BTreeMap<usize, VecDeque<Message>>,
-    /// Messages that are sent, and not known to be durable there.
+    /// Messages that were sent but are not yet known to be durable on the follower.
     under_way: Vec<UnderWay>,
-    /// So many more than one may be so, and pieces of log be read for what follows.
+    /// The number of messages, beyond the first, that may be in flight. Also the number of log ranges read ahead.
     widened: usize,
-    /// How much log it lacked at the last look, and when that was.
+    /// The follower's lag in log bytes at the last progress check, and the time of that check.
     looked: Option<(u64, u64)>,
-    /// Whether it has said anything since.
+    /// True if the follower has responded since the last progress check.
     is_there: bool,
-    /// Looks in a row at which it had come no nearer, or not fast enough.
+    /// The number of consecutive progress checks at which the follower was not catching up fast enough.
     slow_looks: u32,
-    /// Log for the next messages, by where it begins: many groups have entries in each piece.
+    /// Log ranges read for the next messages, by start LSN. A range usually holds entries of many groups.
     pieces: BTreeMap<Lsn, Piece>,
-    /// Where the one begins that the next message needs.
+    /// The start of the range that the next message is waiting for.
     waits_for: Option<Lsn>,
 }
 
-/// `bytes` are none while they are read.
+/// A range of the log. `bytes` is `None` while the read is in flight.
 #[derive(Debug)]
 struct Piece {
     end: Lsn,
@@ -49,7 +53,7 @@ struct UnderWay {
 }
 
 impl Behind {
-    /// Keeps a message that has to wait, and gives back one that has not.
+    /// Queues a message that must wait, or returns the message if it can be sent immediately.
     pub(crate) fn hold(&mut self, to: ReplicaId, group: usize, message: Message, committed: u64) -> Option<Message> {
         if message.kind != MessageKind::Append {
             return Some(message);
@@ -60,7 +64,7 @@ impl Behind {
         }
         let lane = self.0.entry(to).or_default();
         let held = lane.held.entry(group).or_default();
-        // The consensus goes back where something was lost: what it had sent from there on is of no use.
+        // Raft rewinds after a loss, which supersedes everything that it sent from that index on.
         held.retain(|other| other.index < message.index);
         lane.under_way.retain(|sent| sent.group != group || sent.last <= message.index);
         if !is_late && held.is_empty() {
@@ -70,17 +74,17 @@ impl Behind {
         None
     }
 
-    /// A message, or the rest of one, that cannot go yet. It comes before all others of its group.
+    /// Puts a message, or its unsent remainder, back at the head of its group's queue.
     pub(crate) fn hold_first(&mut self, to: ReplicaId, group: usize, message: Message) {
         self.0.entry(to).or_default().held.entry(group).or_default().push_front(message);
     }
 
-    /// Whether nothing is held for anybody, or on its way.
+    /// Returns true if no catch-up message is queued or in flight.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next message that may go: the one that comes first in the log, which is written up to `end`.
+    /// Returns the next message that may be sent, which is the earliest in log order. `end` is the end of the log.
     pub(crate) fn next(
         &mut self,
         now: Now,
@@ -107,19 +111,20 @@ impl Behind {
         None
     }
 
-    /// A message has gone, up to this entry.
+    /// Records that a message with entries up to `last` was sent.
     pub(crate) fn sent(&mut self, now: Now, to: ReplicaId, group: usize, last: u64) {
         self.0.entry(to).or_default().under_way.push(UnderWay { group, last, sent_us: now.mono_us });
     }
 
-    /// A replica has made something durable, or cannot.
+    /// Handles a follower's acknowledgement or rejection of entries.
     pub(crate) fn answered(&mut self, from: ReplicaId, group: usize, message: &Message) {
         let Some(lane) = self.0.get_mut(&from).filter(|_| message.kind == MessageKind::Appended) else { return };
         lane.is_there = true;
         lane.under_way.retain(|sent| sent.group != group || !message.is_rejected && message.index < sent.last);
     }
 
-    /// Adds this part of the log, if it was read for that replica.
+    /// Appends the given part of the log to `frames`. Returns false if it has not been read completely for this
+    /// follower.
     pub(crate) fn take(&self, to: ReplicaId, (mut from, end): (Lsn, Lsn), frames: &mut Vec<Bytes>) -> bool {
         let Some(lane) = self.0.get(&to) else { return false };
         while from < end {
@@ -131,8 +136,8 @@ impl Behind {
         true
     }
 
-    /// What has to be read, from there on, so that a message can go which needs the log up to `end`: and some of what lies behind that,
-    /// when the replica comes no nearer. `piece_end`: where a piece has to end that begins there.
+    /// Returns the ranges to read so that the log from `from` to `end` is available, plus readahead if the window has
+    /// grown. `range_end` returns the end of a range that starts at the given LSN.
     pub(crate) fn lacks(
         &mut self,
         to: ReplicaId,
@@ -163,8 +168,8 @@ impl Behind {
         lacking
     }
 
-    /// A piece has come. One that cannot be read just now is asked for again when the consensus sends the same once more. One that the device has lost is
-    /// as good as damaged: what is in it has to be copied.
+    /// Handles a completed log read. After a transient failure, the range is read again when Raft resends its entries.
+    /// A device error is treated like corruption, so the follower will need a snapshot.
     pub(crate) fn read(&mut self, to: ReplicaId, base: Lsn, result: Result<Bytes, ReadFailure>) {
         let Some(lane) = self.0.get_mut(&to) else { return };
         match (lane.pieces.get_mut(&base), result) {
@@ -175,13 +180,14 @@ impl Behind {
             (Some(_), Err(ReadFailure::NotNow(_))) => {
                 *lane = Lane { widened: lane.widened, looked: lane.looked, ..Lane::default() };
             }
-            // It was asked for when less was written, or is not needed any more.
+            // The range was requested when the log was shorter, or is no longer needed.
             (Some(_) | None, _) => {}
         }
     }
 }
 
-/// The first message, with the entries of those that go on behind it: the consensus says each by itself while somebody appends.
+/// Removes the first message and merges its consecutive successors into it. Raft emits one message per entry while
+/// clients append.
 fn take_first(held: &mut VecDeque<Message>) -> Option<Message> {
     let mut first = held.pop_front()?;
     let bytes_of = |message: &Message| -> u64 {
@@ -201,11 +207,11 @@ fn take_first(held: &mut VecDeque<Message>) -> Option<Message> {
 }
 
 fn distance(from: Lsn, to: Lsn) -> usize {
-    usize::try_from(to.0 - from.0).expect("within a piece")
+    usize::try_from(to.0 - from.0).expect("an offset within a range fits in usize")
 }
 
 impl Lane {
-    /// The piece that has this place in it, read or not, and where it begins.
+    /// Returns the range that contains `at` and its start, even if its read is still in flight.
     fn piece(&self, at: Lsn) -> Option<(&Lsn, &Piece)> {
         self.pieces.range(..=at).next_back().filter(|(_, piece)| at < piece.end)
     }
@@ -214,7 +220,7 @@ impl Lane {
         self.waits_for.and_then(|base| self.pieces.get(&base)).is_some_and(|piece| piece.bytes.is_none())
     }
 
-    /// Finds out now and then whether the replica comes nearer.
+    /// Periodically checks the follower's progress and adjusts the window.
     fn look(&mut self, now: Now, lag: u64) {
         let (lag_before, before_us) = *self.looked.get_or_insert((u64::MAX, now.mono_us));
         if now.mono_us < before_us + LOOK_US {
@@ -234,18 +240,20 @@ impl Lane {
     }
 }
 
-/// What is not answered for so long was lost, or is on a disk that is slow: something else may go meanwhile.
+/// The time after which an unacknowledged message no longer counts as in flight. It was lost, or the follower's disk is
+/// slow.
 const LOST_US: u64 = 1_000_000;
-/// Frames of messages that go as one.
+/// The maximum frame bytes of a merged message.
 const TOGETHER_BYTES_MAX: u64 = 1 << 20;
-/// Messages of up to a MiB that may be under way.
+/// The maximum number of messages in flight, each of up to 1 MiB.
 const UNDER_WAY_MAX: usize = 32;
-/// Pieces of log that are read before they are needed.
+/// The maximum number of log ranges read ahead.
 const PIECES_AHEAD_MAX: usize = 7;
 const LOOK_US: u64 = 500_000;
-/// A node should have all that it lacks after half a minute.
+/// The number of progress checks (30 seconds) within which a follower should catch up.
 const LOOKS_MAX: u64 = 60;
-/// One that has just come back has to find its pace.
+/// The number of slow checks tolerated before the window grows. A follower that has just restarted needs time to speed
+/// up.
 const SLOW_LOOKS_MAX: u32 = 4;
 
 #[cfg(test)]
@@ -256,7 +264,7 @@ mod tests {
 
     const TO: ReplicaId = ReplicaId(2);
 
-    /// Reads what is lacking, in pieces of 100 of which 1,000 are written; the bytes say where they are.
+    /// Reads the missing ranges, 100 bytes each, from a log of 1,000 bytes. Each byte encodes its position.
     fn read(behind: &mut Behind, from: u64, end: u64) -> Vec<(Lsn, Lsn)> {
         let lacking = behind.lacks(TO, Lsn(from), Lsn(end), |at| Lsn((at.0 + 100).min(1000)));
         for (base, end) in &lacking {
@@ -269,17 +277,17 @@ mod tests {
     fn log_is_read_once_and_found_again_wherever_pieces_meet() {
         let mut behind = Behind::default();
         assert_eq!(read(&mut behind, 150, 330), [(Lsn(150), Lsn(250)), (Lsn(250), Lsn(350))]);
-        assert_eq!(read(&mut behind, 200, 340), [], "it is there");
+        assert_eq!(read(&mut behind, 200, 340), [], "the range is cached");
         assert_eq!(read(&mut behind, 220, 380), [(Lsn(350), Lsn(450))]);
-        assert_eq!(read(&mut behind, 90, 260), [(Lsn(90), Lsn(150))], "no two pieces overlap");
+        assert_eq!(read(&mut behind, 90, 260), [(Lsn(90), Lsn(150))], "ranges do not overlap");
         for from in 90..440 {
             let mut frames = Vec::new();
             assert!(behind.take(TO, (Lsn(from), Lsn(from + 10)), &mut frames));
             assert!(frames.concat().iter().copied().eq((from..from + 10).map(|at| (at % 251) as u8)));
         }
-        assert!(!behind.take(TO, (Lsn(445), Lsn(455)), &mut Vec::new()), "the end of it is not there");
+        assert!(!behind.take(TO, (Lsn(445), Lsn(455)), &mut Vec::new()), "the end of the range is not cached");
         assert_eq!(read(&mut behind, 300, 310), []);
-        assert_eq!(read(&mut behind, 240, 260), [(Lsn(240), Lsn(250))], "what lay behind the last was let go");
+        assert_eq!(read(&mut behind, 240, 260), [(Lsn(240), Lsn(250))], "ranges before the previous request were released");
     }
 
     #[test]
@@ -297,7 +305,7 @@ mod tests {
         };
         let mut behind = Behind::default();
         for (index, bytes) in [(4, 100), (5, 100), (6, 1 << 20), (7, 100), (9, 100)] {
-            assert!(behind.hold(TO, 0, message(index, bytes), 100).is_none(), "all of it is committed");
+            assert!(behind.hold(TO, 0, message(index, bytes), 100).is_none(), "all entries are committed");
         }
         let mut next = || {
             let (.., message) = behind.next(Now { mono_us: 1, wall_ms: 0 }, Lsn(0), |_, _| None)?;
@@ -318,11 +326,11 @@ mod tests {
             lane.look(now, lag);
             lane.widened
         };
-        assert_eq!([100_000; 6].map(|lag| look(&mut lane, lag)), [0; 6], "it may just have come back");
+        assert_eq!([100_000; 6].map(|lag| look(&mut lane, lag)), [0; 6], "the follower may have just restarted");
         assert_eq!([100_100, 100_200].map(|lag| look(&mut lane, lag)), [1, 3]);
         assert_eq!([100_200; 4].map(|lag| look(&mut lane, lag)), [7, 15, 31, UNDER_WAY_MAX - 1]);
-        assert_eq!(look(&mut lane, 98_000), UNDER_WAY_MAX - 1, "that is fast enough");
+        assert_eq!(look(&mut lane, 98_000), UNDER_WAY_MAX - 1, "the follower is catching up fast enough");
         assert_eq!([80_000, 50_000, 30_000].map(|lag| look(&mut lane, lag)), [15, 7, 3]);
-        assert_eq!(look(&mut lane, 0), 0, "it has said nothing");
+        assert_eq!(look(&mut lane, 0), 0, "the follower has not responded");
     }
 }

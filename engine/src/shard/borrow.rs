@@ -1,5 +1,7 @@
-//! Records that the log of this replica does not give back any more: another replica has them. A read goes on with those, and the cleaner
-//! writes them again, so that the next one finds them here.
+//! Read repair: fetches records from another replica when the local copy is corrupt or unreadable.
+//!
+//! The read continues with the fetched records. The log cleaner then rewrites them, so that later reads succeed
+//! locally.
 
 use bytes::{Bytes, BytesMut};
 use model::{Failure, Position, StreamId};
@@ -17,41 +19,39 @@ use crate::shard::Shard;
 use crate::shard::answer::busy;
 use crate::shard::read::PendingRead;
 
-/// What waits for another replica.
+/// The fetches that are waiting for another replica.
 #[derive(Debug, Default)]
 pub(crate) struct Borrows(Vec<Borrow>);
 
 #[derive(Debug)]
 struct Borrow {
     whom: Whom,
-    /// Whose records, and from which on.
+    /// The group index, the stream and the first sequence number to fetch.
     wanted: (usize, StreamId, u64),
     of: ReplicaId,
-    /// How many may be asked yet.
+    /// The number of replicas that have not been tried yet.
     left: usize,
-    /// None until time has passed.
+    /// The start of the timeout. `None` until the first poll after the request.
     asked_us: Option<u64>,
-    /// One of them has not answered: he may have them.
+    /// True if some replica did not respond, and so may still have the records.
     is_unheard: bool,
 }
 
-/// Who wants the records.
+/// The consumer of fetched records.
 #[derive(Debug)]
 enum Whom {
-    /// A read, and what is damaged here.
+    /// A client read, with a description of the local corruption.
     Read(PendingRead, String),
-    /// Whoever writes this row again; and what has come of it.
+    /// A rewrite of this row, with the frames fetched so far.
     Writer(Mender, Row, Vec<(FrameHeader, Bytes)>),
 }
 
-/// Who writes rows again that are damaged here.
+/// The component that rewrites a locally corrupt row.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mender {
-    /// [`Cleaner::lend`] has what comes of it.
-    ///
-    /// [`Cleaner::lend`]: crate::shard::cleaner::Cleaner::lend
+    /// The log cleaner, which receives the result in `Cleaner::on_row_fetched`.
     Cleaner,
-    /// [`Shard::lend_to_tier`] has it.
+    /// The tier upload, which receives the result in [`Shard::on_tier_row_fetched`].
     Tier,
 }
 
@@ -60,14 +60,15 @@ impl Borrows {
         self.0.is_empty()
     }
 
-    /// Nobody waits for the answer any more.
+    /// Cancels the fetch for a read whose client no longer waits.
     pub(crate) fn cancel(&mut self, to: ReplyTo) {
         self.0.retain(|borrow| !matches!(&borrow.whom, Whom::Read(read, _) if read.to() == to));
     }
 }
 
 impl Shard {
-    /// A read wants records that cannot be had here, of this segment if that is known: `what` says why.
+    /// Continues a read whose records are unreadable locally, from the tier or another replica. `segment` is the
+    /// affected segment if known, and `problem` describes the failure.
     pub(crate) fn borrow(
         &mut self,
         read: PendingRead,
@@ -79,7 +80,7 @@ impl Shard {
             return self.read_tier(read, effects);
         }
         let place = self.find(read.target()).ok().flatten();
-        // Another replica that borrows asks whoever it asks next.
+        // A read on behalf of another replica fails here. That replica then tries the next one itself.
         let Some((group, stream)) = place.filter(|_| self.others_count() > 0 && !Self::is_for_copy(read.to())) else {
             return effects.reply(read.to(), Reply::Failed(Failure::Corrupt(what)));
         };
@@ -91,7 +92,7 @@ impl Shard {
         self.begin_to_borrow(Whom::Read(read, what), wanted, effects);
     }
 
-    /// A row cannot be written again, since it is damaged here.
+    /// Fetches the records of a row that cannot be rewritten because they are corrupt locally.
     pub(crate) fn borrow_row(&mut self, row: Row, writer: Mender, effects: &mut Effects) {
         let (group, stream) = (row.key.group, row.key.stream);
         let at = self.state.group(group).expect("rows of other groups are dead");
@@ -125,7 +126,8 @@ impl Shard {
         self.peers.borrows.0.push(Borrow { of: to, left, asked_us: None, ..borrow });
     }
 
-    /// Gives what has come of a row: nothing where all have said that they have none of it, `None` where one may have it.
+    /// Delivers the result for a row. `frames` is empty if all replicas confirmed that they lack the records, and
+    /// `None` if some replica may have them.
     fn lend(&mut self, writer: Mender, row: Row, frames: Option<Vec<(FrameHeader, Bytes)>>, effects: &mut Effects) {
         match writer {
             Mender::Cleaner => self.cleaner.lend(row, frames.unwrap_or_default()),
@@ -133,14 +135,14 @@ impl Shard {
         }
     }
 
-    /// Time has passed: who has not answered is not waited for.
+    /// Retries timed-out fetches with the next replica.
     pub(crate) fn mind_borrows(&mut self, now: Now, effects: &mut Effects) {
         let is_late = |borrow: &mut Borrow| now.mono_us >= *borrow.asked_us.get_or_insert(now.mono_us) + ANSWER_US;
         let late: Vec<_> = self.peers.borrows.0.extract_if(.., is_late).collect();
         late.into_iter().for_each(|borrow| self.ask_to_borrow(Borrow { is_unheard: true, ..borrow }, effects));
     }
 
-    /// Another replica has answered: with nothing where it has none either.
+    /// Handles a replica's response. `frames` is empty if that replica lacks the records too.
     pub(crate) fn borrowed(&mut self, wanted: (usize, StreamId, u64), frames: &Bytes, effects: &mut Effects) {
         let came: Vec<_> = self.peers.borrows.0.extract_if(.., |borrow| borrow.wanted == wanted).collect();
         if came.is_empty() {
@@ -168,13 +170,14 @@ impl Shard {
     }
 }
 
-/// Takes what belongs to a row, as frames. The number that comes next, or none when there was nothing.
+/// Appends the fetched records that belong to `row` to `collected_frames`. Returns the next sequence number, or `None`
+/// if there were no such records.
 fn take_of(row: &Row, from: u64, found: &[(FrameHeader, Bytes)], have: &mut Vec<(FrameHeader, Bytes)>) -> Option<u64> {
-    // A frame of another replica may reach beyond the row.
+    // Another replica's frame may extend beyond the row.
     let count = Some(row.end_seq_num.saturating_sub(from));
     let limits = ReadLimits { count, batches: usize::MAX, by_age: true, ..ReadLimits::default() };
     let mut collector = Collector::new(from, None, row.end_seq_num, limits);
-    // What cannot be read shows in the number that comes next.
+    // A decoding failure shows up as a lower next sequence number.
     collector.offer_all(found);
     let collected = collector.finish();
     let end = Position { seq_num: collected.next_seq_num, timestamp: row.last_timestamp };
@@ -188,7 +191,7 @@ fn take_of(row: &Row, from: u64, found: &[(FrameHeader, Bytes)], have: &mut Vec<
     Some(collected.next_seq_num).filter(|next| *next > from)
 }
 
-/// Reads that may wait for others.
+/// The maximum number of reads that wait for another replica.
 const BORROWS_MAX: usize = 64;
-/// How long one replica is waited for.
+/// The time to wait for one replica.
 const ANSWER_US: u64 = 500_000;

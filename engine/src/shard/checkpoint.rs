@@ -1,9 +1,10 @@
-//! Checkpoints: the state of a shard in a file, so that recovery replays little (docs/format.md).
+//! Fuzzy checkpoints: the state of a shard, saved to a file so that recovery replays only a short part of the log.
 //!
-//! A checkpoint is written in pieces while appends go on, so its rows are of different ages. Each piece says up to which
-//! entry of its group it is current; recovery replays the log from where the checkpoint was begun, and an entry is
-//! applied to a row only if it is newer than the row.
-//! `format::checkpoint` has the layout.
+//! A checkpoint is written in pieces while appends continue, so its rows reflect different points in the log. Each
+//! piece records the entry of its group that it is current to. Recovery replays the log from where the checkpoint
+//! started, and applies an entry to a row only if the entry is newer than the row.
+//!
+//! The file layout is described in `docs/reference/formats.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -36,60 +37,62 @@ use crate::stream::row::{Entries, get_row, put_row};
 use crate::stream::state::Stream;
 use crate::stream::token_codec::{get_token, put_token};
 
-/// How far the checkpoint in the making has come.
+/// The progress of the checkpoint that is being written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
-    /// None is being made.
+    /// No checkpoint is in progress.
     Idle,
-    /// The file was begun.
+    /// The file has been created.
     Begun,
     /// The next page of the groups' chunk lists is next.
     Chunks,
-    /// Basins behind this one are next.
+    /// The basins after this name are next.
     Basins(Option<BasinName>),
-    /// Access tokens behind this one are next.
+    /// The access tokens after this ID are next.
     Tokens(Option<TokenId>),
-    /// Rows of this group from this place on are next.
+    /// The rows of this group, starting at this catalog slot, are next.
     Rows(usize, usize),
-    /// The end was written.
+    /// The end piece has been written.
     Ended,
-    /// The file is being put into force.
+    /// The file is being committed.
     Committing,
 }
 
-/// The making of checkpoints.
+/// The state of checkpoint writing.
 #[derive(Debug)]
 pub(crate) struct Checkpoint {
     stage: Stage,
     /// The chunk lists as they were when the groups' rows were written.
     chunks: ChunkListEncoder,
-    /// Where recovery begins with the one in the making.
+    /// The replay start of the checkpoint in progress.
     replay: LogEnd,
-    /// Where recovery begins with the one in force: at the oldest extent that was in flight when it was begun.
+    /// The replay start of the active checkpoint: the oldest extent that was in flight when that checkpoint started.
     in_force: Lsn,
-    /// The last entry of the metadata group when the first of the basins were written.
+    /// The last entry of the metadata group when the first basins were written.
     basins_index: u64,
-    /// Where the log was when the last one was begun, and the one before that.
+    /// The end of the log when the latest checkpoint started, and when the one before it started.
     last_begun: (Lsn, Lsn),
-    /// The last attempt failed; the next is made no earlier.
+    /// The earliest time for another attempt after a failure, or 0 if the last attempt succeeded.
     retry_at_us: u64,
-    /// That was for want of descriptors or memory.
+    /// True if the last attempt failed for lack of file descriptors or memory.
     pub(crate) is_short_of_means: bool,
-    /// A shard that drains owes one until this time, so that the next start has little to replay.
+    /// The deadline for the final checkpoint of a draining shard, which keeps the next replay short.
     owed_until_us: Option<u64>,
-    /// The last one may say that records are in the tier only: then nobody starts without that.
+    /// True if the latest checkpoint may list segments that exist only in the tier. Such a checkpoint cannot be loaded
+    /// without a tier.
     may_need_tier: bool,
     pub(crate) damage: Damage,
 }
 
-/// A start has passed over damage, and the next would do so again: until a checkpoint in force leaves it behind.
+/// The state of log corruption that recovery has skipped. Every restart must skip it again until a checkpoint that
+/// starts after it is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// There is none.
+    /// No corruption was skipped.
     None,
-    /// The checkpoint in force begins before it.
+    /// The active checkpoint starts before the corruption.
     Replayed,
-    /// One is being made that does not.
+    /// A checkpoint that starts after the corruption is in progress.
     LeftBehind,
 }
 
@@ -110,41 +113,42 @@ impl Checkpoint {
         }
     }
 
-    /// Whether one is on its way.
+    /// Returns true if a checkpoint is in progress.
     pub(crate) fn is_being_made(&self) -> bool {
         self.stage != Stage::Idle
     }
 
-    /// Where recovery begins with the one in force.
+    /// Returns the replay start of the active checkpoint.
     pub(crate) const fn in_force(&self) -> Lsn {
         self.in_force
     }
 
-    /// Whether the last attempt failed.
+    /// Returns true if the last attempt failed.
     pub(crate) const fn has_failed(&self) -> bool {
         self.retry_at_us > 0
     }
 
-    /// Whether a last one is still to be made.
+    /// Returns true if a final checkpoint is still due.
     pub(crate) const fn is_owed(&self) -> bool {
         self.owed_until_us.is_some()
     }
 
-    /// When the last one is given up.
+    /// Returns the time at which the final checkpoint is abandoned.
     pub(crate) const fn owed_until_us(&self) -> Option<u64> {
         self.owed_until_us
     }
 }
 
 impl Shard {
-    /// Begins a checkpoint if enough log was written since the last, or if one would free as much, or segments that are needed.
+    /// Starts a checkpoint if enough log has been written since the last one, if it would free as much space or
+    /// urgently needed segments, or if another component is waiting for one.
     pub(crate) fn consider_checkpoint(&mut self, now: Now, effects: &mut Effects) {
         if self.checkpoint.stage != Stage::Idle || now.mono_us < self.checkpoint.retry_at_us {
             return;
         }
         let last_begun = self.checkpoint.last_begun.0;
         let written = self.writer.end().0.saturating_sub(last_begun.0);
-        // A full log cannot be written to, and needs them all the more.
+        // Nothing is written to a full log, but that is when freeing segments matters most.
         let moves_replay = written > 0 || (self.space.waits_for_checkpoint() && self.can_replay_less());
         let frees = self.space.frees_by_checkpoint(moves_replay) * self.geometry.segment_bytes;
         let bytes_min = self.config.checkpoint_log_bytes;
@@ -155,15 +159,16 @@ impl Shard {
         }
     }
 
-    /// Whether a checkpoint would leave the damage behind: all groups have got again what was in it, from leaders of later terms. What an earlier one
-    /// had written behind it is old then, and nothing goes on with it.
+    /// Returns true if a new checkpoint may start after the skipped corruption. That requires every group to have
+    /// received the lost entries again from a leader of a later term. Whatever earlier leaders wrote after the
+    /// corruption is then obsolete.
     fn can_leave_damage(&self) -> bool {
         let has_all =
             |group: &Group| !group.is_partial && !group.replica.is_mute() && group.applied_term == group.replica.term();
         self.checkpoint.damage == Damage::Replayed && self.state.groups.iter().all(has_all)
     }
 
-    /// The node stops: the shard refuses what comes, and ends with a checkpoint.
+    /// Starts draining for shutdown: the shard rejects new requests and ends with a checkpoint.
     pub(crate) fn drain(&mut self, now: Now) {
         self.is_draining = true;
         if !Mutation::StopWithoutCheckpoint.is_on() {
@@ -171,8 +176,8 @@ impl Shard {
         }
     }
 
-    /// Of a shard that drains: begins the last checkpoint once nothing is under way any more, or finds that none is needed,
-    /// or that there is no time left for it.
+    /// Starts the final checkpoint of a draining shard once no requests are pending. Skips the checkpoint if it is
+    /// unnecessary or its deadline has passed.
     pub(crate) fn say_farewell(&mut self, now: Now, effects: &mut Effects) {
         let Some(until_us) = self.checkpoint.owed_until_us else { return };
         if now.mono_us >= until_us {
@@ -199,10 +204,10 @@ impl Shard {
         effects.push(Effect::Checkpoint(CheckpointPart::Begin));
     }
 
-    /// Writes the next piece of the checkpoint, or takes it into force.
+    /// Writes the next piece of the checkpoint, or commits it.
     pub(crate) fn checkpoint_written(&mut self, now: Now, effects: &mut Effects) {
         let part = match std::mem::replace(&mut self.checkpoint.stage, Stage::Idle) {
-            Stage::Idle => unreachable!("a part is written only while a checkpoint is made"),
+            Stage::Idle => unreachable!("a checkpoint part was written while no checkpoint is in progress"),
             Stage::Begun => {
                 self.checkpoint.replay = self.replay_place();
                 if Mutation::ReplayFromTooSoon.is_on() {
@@ -219,7 +224,7 @@ impl Shard {
                 CheckpointPart::Commit
             }
             Stage::Committing => {
-                // Segments come free, and what waited for room goes on.
+                // Segments become free, so deferred requests can proceed.
                 self.work.turns_into(StepKind::Segment);
                 self.checkpoint.is_short_of_means = false;
                 self.checkpoint.retry_at_us = 0;
@@ -237,14 +242,14 @@ impl Shard {
         effects.push(Effect::Checkpoint(part));
     }
 
-    /// Segments that lie wholly before the place where recovery begins now are not replayed any more.
+    /// Records that segments entirely before the new replay start are no longer needed for recovery.
     fn replay_from_checkpoint(&mut self) {
         self.space.listed(self.geometry.segment(self.checkpoint.replay.end).max(SegmentNo(1)));
     }
 
-    /// Gives up on the checkpoint in the making; the one in force stays, and another attempt is made when its time has come.
+    /// Abandons the checkpoint in progress and schedules a retry. The active checkpoint remains valid.
     pub(crate) fn checkpoint_failed(&mut self, now: Now, is_shortage: bool) {
-        // A shard that drains does without.
+        // A draining shard stops without a final checkpoint.
         self.checkpoint.owed_until_us = None;
         self.checkpoint.may_need_tier = true;
         self.checkpoint.stage = Stage::Idle;
@@ -295,7 +300,8 @@ impl Shard {
     }
 
     pub(crate) fn group_row(&self, group: &Group) -> GroupRow {
-        // Entries that are committed and not applied may still wait for their place in the log, with others in it.
+        // Record only the applied index as committed: later committed entries may not be in the log yet, which may
+        // still hold conflicting ones.
         let HardState { term, vote, .. } = group.replica.hard_state();
         let term = planted!(term, HardStateNotInCheckpoint => 0);
         let is_without = Mutation::GenerationNotInCheckpoint.is_on();
@@ -316,7 +322,8 @@ impl Shard {
         }
     }
 
-    /// Some basins. They are of different ages, like rows: what is newer than the first of them is applied again to all.
+    /// Encodes the next page of basins. Pages reflect different log positions, so recovery reapplies every entry newer
+    /// than the first page to all basins.
     fn basins(&mut self, after: Option<&BasinName>) -> Bytes {
         let mut file = Pieces::default();
         let next = self.put_basins(&mut file, self.checkpoint.basins_index, after);
@@ -324,7 +331,8 @@ impl Shard {
         self.done(file)
     }
 
-    /// Adds a piece with basins behind one, as they are behind the entry `index`. Returns the last of them, unless it is the last of all.
+    /// Adds a piece with the basins that follow `after`, marked as current to entry `index`. Returns the last name
+    /// written, or `None` if no basins remain.
     pub(crate) fn put_basins(&mut self, file: &mut Pieces, index: u64, after: Option<&BasinName>) -> Option<BasinName> {
         let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
         let basins = &self.state.groups[METADATA].agreed.metadata;
@@ -344,7 +352,7 @@ impl Shard {
         next
     }
 
-    /// Some access tokens; likewise.
+    /// Encodes the next page of access tokens, which recovery treats like basins.
     fn tokens(&mut self, after: Option<&TokenId>) -> Bytes {
         let mut file = Pieces::default();
         let next = self.put_tokens(&mut file, after);
@@ -352,7 +360,8 @@ impl Shard {
         self.done(file)
     }
 
-    /// Adds a piece with access tokens behind one, if there are any. Returns the last of them, unless it is the last of all.
+    /// Adds a piece with the access tokens that follow `after`, if any. Returns the last ID written, or `None` if no
+    /// tokens remain.
     pub(crate) fn put_tokens(&mut self, file: &mut Pieces, after: Option<&TokenId>) -> Option<TokenId> {
         let (mut rows, mut count, mut next) = (Writer::new(), 0u32, None);
         let tokens = self.state.groups[METADATA].agreed.tokens.after(after);
@@ -364,7 +373,7 @@ impl Shard {
                 break;
             }
         }
-        // Without tokens the file is one that older programs read, too.
+        // Omitting an empty piece keeps the file readable by older versions.
         if count > 0 {
             let mut w = Writer::new();
             w.u32(count).raw(&rows.finish());
@@ -374,14 +383,14 @@ impl Shard {
         next
     }
 
-    /// Pieces as they go into the file.
+    /// Returns the encoded pieces and charges their size to the step.
     fn done(&mut self, file: Pieces) -> Bytes {
         let bytes = file.finish();
         self.work.add((bytes.len() / BYTES) as u64);
         bytes
     }
 
-    /// Some rows of a group, or the end.
+    /// Encodes the next rows of a group, or the end piece after the last group.
     fn rows(&mut self, group_at: usize, place: usize) -> Bytes {
         let mut file = Pieces::default();
         if group_at >= self.state.groups.len() {
@@ -398,8 +407,8 @@ impl Shard {
         self.done(file)
     }
 
-    /// Adds pieces with the streams at these places of a group, as many as a piece may have. Returns the place that is next, unless there
-    /// is none.
+    /// Adds pieces with the streams in these catalog slots of a group, up to the size limit of a piece. Returns the
+    /// next slot, or `None` at the end of the catalog.
     pub(crate) fn put_rows(
         &mut self,
         file: &mut Pieces,
@@ -410,7 +419,7 @@ impl Shard {
         let group = &self.state.groups[group_at];
         let is_last = places.end >= group.agreed.catalog.places();
         let mut next = (!is_last).then_some(places.end);
-        // All rows of a piece are of one age.
+        // All rows of a piece are current to the same entry.
         let (mut rows, mut count, mut age) = (Writer::new(), 0, group.applied_index);
         let (mut bytes, mut all_count) = (0, 0);
         let mut push = |rows: Writer, count: u32, age: u64| {
@@ -423,7 +432,7 @@ impl Shard {
                 next = Some(at + usize::from(Mutation::RowLostBetweenPieces.is_on()));
                 break;
             }
-            // One whose basin is gone is only not taken out yet.
+            // The stream's basin is deleted; the stream just has not been removed yet.
             if group.agreed.catalog.is_leaving(stream.basin) {
                 continue;
             }
@@ -442,29 +451,29 @@ impl Shard {
     }
 }
 
-/// A checkpoint, read back.
+/// A decoded checkpoint.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) replay: LogEnd,
     pub(crate) durable_lsn: Lsn,
     pub(crate) groups: Vec<GroupRow>,
     pub(crate) cold: ColdSegments,
-    /// Streams with their group, and the entry up to which they are current. Each is in its box already: a million of them side
-    /// by side is memory that the system has to clear, which is most of the time that a start takes.
+    /// The streams, each with its group and the entry that it is current to. They are boxed individually, because
+    /// zeroing one contiguous allocation for a million streams would dominate startup time.
     pub(crate) streams: Vec<(GroupId, u64, Box<Stream>)>,
     pub(crate) basins: Vec<(BasinInfo, Option<u64>)>,
     pub(crate) basins_index: u64,
     pub(crate) last_basin_id: u64,
-    /// As current as the basins.
+    /// The access tokens, current to the same entry as the basins.
     pub(crate) tokens: Vec<TokenChange>,
     pub(crate) tiered: Vec<(GroupId, Tiered)>,
     pub(crate) tiered_segments: TieredSegments,
 }
 
-/// Reads a checkpoint of the shard that `expected` names: directory, shard, segment size.
+/// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.
 pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loaded, String> {
-    let damaged = |_: Malformed| "the checkpoint is damaged".to_string();
-    let mut r = open(bytes).ok_or("the checkpoint is damaged or of another version")?;
+    let damaged = |_: Malformed| "the checkpoint is corrupt".to_string();
+    let mut r = open(bytes).ok_or("the checkpoint is corrupt or has an unsupported format version")?;
     let mut loaded = Loaded {
         replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
         durable_lsn: Lsn(0),
@@ -506,14 +515,14 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
                 loaded.tiered.push((group, Tiered { up_to, chunks: chunks.into_iter().collect() }));
             }
             11 => loaded.tiered_segments = TieredSegments::decode(payload).map_err(damaged)?,
-            _ => return Err("the checkpoint is of a newer version".into()),
+            _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
         }
     }
-    if has_ended { Ok(loaded) } else { Err("the checkpoint is cut off".into()) }
+    if has_ended { Ok(loaded) } else { Err("the checkpoint is truncated".into()) }
 }
 
-/// Where recovery would begin with a checkpoint of which this is the beginning: of two, the one with the later place is newer.
-/// `None` is before any place: no checkpoint, or a damaged one.
+/// Returns the replay start of the checkpoint that begins with `head`. Of two checkpoints, the newer has the later
+/// start. A missing or corrupt checkpoint yields `None`, which sorts first.
 pub(crate) fn replay_end(head: &[u8]) -> Option<Lsn> {
     let (kind, payload) = next_piece(&mut open(head)?).ok()?;
     if kind != PieceKind::Head as u8 {
@@ -577,13 +586,14 @@ fn take_end(end: End, loaded: &mut Loaded) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// A stop waits no longer than this for the last checkpoint.
+/// The maximum time that shutdown waits for the final checkpoint.
 const FAREWELL_US_MAX: u64 = 5_000_000;
-/// With less log than this behind the last one, a stop makes no checkpoint: it is replayed in a few milliseconds.
+/// Shutdown skips the final checkpoint if less log than this follows the last one. That much replays in a few
+/// milliseconds.
 const FAREWELL_BYTES: u64 = 1 << 20;
-/// Pause after a checkpoint could not be written.
+/// The delay before retrying a failed checkpoint.
 const RETRY_US: u64 = 1_000_000;
-/// A piece takes rows until it has this many bytes: well under a millisecond of work.
+/// The target size of a piece, which takes well under a millisecond to encode.
 const PIECE_BYTES: usize = 64 << 10;
-/// And looks at this many places for streams: most may be free.
+/// The maximum number of catalog slots scanned for one piece. Most of them may be empty.
 const PIECE_PLACES: usize = 16 << 10;

@@ -1,4 +1,4 @@
-//! A shard takes a batch under its stream's cipher and under no other, whoever made the stream and when.
+//! Tests that a shard accepts a batch only if it is encrypted with the stream's cipher.
 
 use model::config::Cipher;
 use model::{Batch, Failure, Rejected};
@@ -13,14 +13,14 @@ fn create(rig: &mut Rig, stream: &str, cipher: Option<Cipher>) {
     rig.ask(Op::CreateStream { target: target(stream), spec, request_key: None });
 }
 
-/// The batch as a front would seal it, with an envelope that hides nothing.
+/// Returns the batch as a worker would encrypt it, using an identity cipher.
 fn sealed(batch: &Batch, cipher: Option<Cipher>) -> Batch {
     let Some(cipher) = cipher else { return batch.clone() };
     let envelope = |_: u32, clear: &[u8], out: &mut Vec<u8>| {
         out.extend_from_slice(clear);
         Ok::<(), ()>(())
     };
-    model::sealed::seal(batch, cipher, 0, envelope).expect("it cannot fail")
+    model::sealed::seal(batch, cipher, 0, envelope).expect("the identity cipher cannot fail")
 }
 
 #[test]
@@ -49,8 +49,8 @@ fn the_cipher_outlives_a_restart_and_the_basin_has_no_say() {
         rig.ask(Op::Append(append_op("s", sealed(&batch(&[b"a", b"b"]), Some(Cipher::Aegis256))))),
         Reply::Appended(a) if a.end.seq_num == 2
     ));
-    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is whole");
-    // The basin of `create` has no cipher by now.
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
+    // The basin's configuration has no cipher at this point.
     assert!(matches!(
         rig.ask(Op::Append(append_op("s", batch(&[b"x"])))),
         Reply::OtherCipher(_, Some(Cipher::Aegis256))
@@ -78,7 +78,7 @@ fn limits_count_what_a_record_was_before_it_was_sealed() {
             goes_on: false,
             limits,
         };
-        let Reply::Read(read) = rig.ask(Op::Read(read)) else { panic!("a read") };
+        let Reply::Read(read) = rig.ask(Op::Read(read)) else { panic!("expected a read reply") };
         assert_eq!(read.batches.iter().map(|b| b.records_count).sum::<u64>(), records, "{bytes}");
     }
 }

@@ -1,6 +1,10 @@
-//! Both ends of a claim (`model::claim`): the group of a name sends requests on to a class, and the shard of a class creates streams for its tickets.
+//! Both sides of a storage-class claim (see `model::claim`).
 //!
-//! Beside that the shard of a class is a shard like any: one group, one voter. Its driver keeps its log in buckets (`driver/class.rs`).
+//! The group that owns a stream name holds a claim and redirects requests to the storage-class shard. That shard issues
+//! single-use create tokens and creates a stream only for a valid token.
+//!
+//! In all other respects a storage-class shard is an ordinary shard with one group and one voter, whose driver keeps
+//! the log in object storage. See ADR 0031.
 
 use std::collections::BTreeSet;
 
@@ -14,32 +18,34 @@ use crate::shard::append::{Place, Refusal};
 use crate::shard::group::Ticket;
 use crate::shard::{Shard, ShardConfig, work};
 
-/// What the shard of a class has given out. They end with its owner, so none is stored.
+/// The create tokens that a storage-class shard has issued. They expire when the shard changes owner, so they are not
+/// persisted.
 #[derive(Debug, Default)]
 pub(crate) struct Tickets {
     given_count: u64,
-    /// For which a stream may still be created.
+    /// The tokens that can still create a stream.
     open: BTreeSet<ClaimTicket>,
 }
 
 impl ShardConfig {
-    /// The group of the class, if this is the shard of one.
+    /// Returns the class's group if this is a storage-class shard.
     pub(crate) fn class(&self) -> Option<GroupId> {
         self.routes.data_groups().first().copied().filter(|group| group.is_of_class())
     }
 
-    /// The first group of the class that a new stream of this configuration belongs to, if that has any.
+    /// Returns the first group of the storage class that a new stream with this configuration belongs to, if that class
+    /// has a shard.
     fn home_of(&self, config: &ResolvedStreamConfig) -> Option<GroupId> {
         GroupId::of_class(self.class_of(config)).filter(|group| self.routes.shard(*group).is_some())
     }
 }
 
 impl Shard {
-    /// What a name has led to, unless another group has to be asked.
+    /// Returns the result of a name lookup, or a redirect if another group is responsible for the stream.
     pub(crate) fn unless_elsewhere(&self, target: &Target, found: Option<Place>) -> Result<Option<Place>, Refusal> {
         if target.group.is_of_class() {
             if target.ticket.term() > self.state.groups[0].replica.term() {
-                // Another node has taken the class over.
+                // Another node has taken over the storage-class shard.
                 return Err((Unavailable::NotLeading.into(), Ticket::AT_ONCE));
             }
             let may_come = || self.tickets.open.contains(&target.ticket);
@@ -52,7 +58,8 @@ impl Shard {
         Err((Elsewhere::Claimed(claim).into(), self.ticket(place)))
     }
 
-    /// Refuses to create a stream that belongs elsewhere. At a class that spends the ticket, either way.
+    /// Rejects the creation of a stream that belongs to another group. On a storage-class shard, this consumes the
+    /// create token whether or not it succeeds.
     pub(crate) fn take_in(&mut self, target: &Target, spec: &StreamSpec) -> Result<(), Refusal> {
         if !target.group.is_of_class() {
             let home = self.config.home_of(&spec.config);
@@ -62,24 +69,24 @@ impl Shard {
         if self.spend_ticket(target) && is_its_class { Ok(()) } else { Err(vacant()) }
     }
 
-    /// No stream is created for the ticket of this request from now on. Whether one could have been.
+    /// Invalidates the request's create token. Returns true if the token was still valid.
     pub(crate) fn spend_ticket(&mut self, target: &Target) -> bool {
         let open = &mut self.tickets.open;
         planted!(open.remove(&target.ticket), TicketUsedAgain => open.contains(&target.ticket))
     }
 
-    /// Refuses a configuration that would take a stream out of a class with a shard of its own, or into one.
+    /// Rejects a configuration that would move a stream into or out of a storage class that has its own shard.
     pub(crate) fn keeps_class(&self, place: Place, new: &ResolvedStreamConfig) -> Result<(), Refusal> {
         let stays = self.config.class_of(self.stream(place).config()) == self.config.class_of(new);
         if stays || (self.config.class().is_none() && self.config.home_of(new).is_none()) {
             return Ok(());
         }
-        let why = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the records into it \
-                   (`s2 read` piped into `s2 append`)";
+        let why = "the storage class of a stream cannot be changed: create a stream of the other class, and copy the \
+         records into it (`s2 read` piped into `s2 append`)";
         Err((Rejected::Invalid(why.to_owned()).into(), self.ticket(place)))
     }
 
-    /// Answers what only a class is asked.
+    /// Handles a request that only a storage-class shard receives.
     pub(crate) fn ask_class(&mut self, to: ReplyTo, ask: ClassAsk, effects: &mut Effects) {
         let group = &self.state.groups[0];
         match ask {
@@ -108,5 +115,5 @@ fn vacant() -> Refusal {
     (Elsewhere::Vacant.into(), Ticket::AT_ONCE)
 }
 
-/// With more tickets than this the oldest is spent: whoever has it gets another.
+/// The maximum number of valid create tokens. Beyond it the oldest is invalidated, and its holder requests another.
 const OPEN_MAX: usize = 1 << 16;

@@ -1,4 +1,4 @@
-//! Claims and tickets, at both ends.
+//! Tests of claims and create tokens, on the name's group and on the storage-class shard.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ const CLASS: GroupId = GroupId::STANDARD;
 
 fn names() -> Rig {
     let routes = config().routes.with_classes(&[CLASS]);
-    Rig::recover_with(ShardConfig { routes, ..config() }, Disk::default()).expect("empty").0
+    Rig::recover_with(ShardConfig { routes, ..config() }, Disk::default()).expect("an empty disk recovers").0
 }
 
 fn class(disk: Disk) -> Rig {
-    Rig::recover_with(ShardConfig { routes: Routes::of_class(CLASS), ..config() }, disk).expect("whole").0
+    Rig::recover_with(ShardConfig { routes: Routes::of_class(CLASS), ..config() }, disk).expect("the log is intact").0
 }
 
 fn of_class(name: &str) -> StreamSpec {
@@ -53,11 +53,11 @@ const VACANT: Option<Failure> = Some(Failure::Elsewhere(Elsewhere::Vacant));
 fn a_claim_keeps_its_name_from_all_others_until_it_is_deleted_as_what_it_is() {
     let mut names = names();
     assert_eq!(create(&mut names, target("s"), of_class("standard")), Some(Elsewhere::Unclaimed(CLASS).into()));
-    assert_eq!(create(&mut names, target("e"), of_class("express")), None, "that class has no shard here");
+    assert_eq!(create(&mut names, target("e"), of_class("express")), None, "Express has no shard in this configuration");
     let claim = StreamSpec { config: Arc::new(ResolvedStreamConfig::of_claim(CLASS)), cipher: None };
     assert_eq!(failure(names.ask(Op::CreateStream { target: target("s"), spec: claim, request_key: Some(7) })), None);
-    // A server without classes does not take it for a stream either.
-    let mut names = Rig::recover(names.disk).expect("whole").0;
+    // A server without storage classes does not treat the claim as a stream either.
+    let mut names = Rig::recover(names.disk).expect("the log is intact").0;
     let told = create(&mut names, target("s"), spec());
     let Some(Failure::Elsewhere(Elsewhere::Claimed(Claim { group: CLASS, row, ticket: Ticket(7) }))) = told else {
         panic!("{told:?}")
@@ -103,7 +103,7 @@ fn tickets_end_with_their_owner_and_an_earlier_owner_says_nothing_of_later_ones(
     assert_eq!(create(&mut next, shown(old), of_class("standard")), VACANT);
     assert_eq!(create(&mut next, shown(new), of_class("standard")), None);
     assert_eq!(tail(&mut zombie, shown(new)), Some(Unavailable::NotLeading.into()));
-    assert_eq!(tail(&mut class(next.disk), shown(new)), None, "the stream outlives its ticket");
+    assert_eq!(tail(&mut class(next.disk), shown(new)), None, "the stream outlives its create token");
 }
 
 #[test]

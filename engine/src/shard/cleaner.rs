@@ -1,13 +1,16 @@
-//! The cleaner: what is live in segments that hold little else is written again, so that their space comes free.
+//! The log cleaner: relocates live records out of sparse segments so that those segments can be reused.
 //!
-//! A sweep counts what is live in each segment. The next one hands over the rows of those that hold little; their frames are
-//! read, proved, and put behind the log's end as *moved frames*. These change nothing: no entry covers them and no replay applies
-//! them. Only the table of the segment that they were moved to names them, by rows that are newer than those of before, and only the
-//! sweep behind that finds the old segment empty. So a crash at any time costs no more than the work.
+//! A liveness scan counts the live bytes of each segment, and the cleaner chooses victim segments. The next scan
+//! collects their live rows. The cleaner reads and verifies the frames of those rows and appends them to the log as
+//! *moved frames*.
+//!
+//! Moved frames have no effect by themselves: no Raft entry covers them and replay ignores them. They take effect only
+//! through the table of their new segment, whose rows supersede the old ones. A later scan then finds the victim empty.
+//! A crash at any point therefore loses only the work done. See ADR 0011.
 //!
 //! ```text
-//! sweep counts -> victims -> sweep gathers rows -> todo -> piece of the log -> moved frames in the open extent -> sealed
-//!              -> rows in the table of that segment -> sweep counts: the victim is empty -> checkpoint -> free
+//! scan counts -> victims -> scan collects rows -> log read -> moved frames in the open extent -> sealed
+//!             -> rows in the new segment's table -> scan finds the victim empty -> checkpoint -> free
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,41 +30,41 @@ use crate::shard::read::Waiting;
 use crate::shard::work::{COPIED_BYTES, LEFT, STAGED};
 use crate::stream::index::IndexEntry;
 
-/// What is live in a segment, as a sweep counted it.
+/// The live data in a segment, as counted by a liveness scan.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Live {
     pub(crate) rows_count: u64,
-    /// Of frames.
+    /// The size of the live frames.
     pub(crate) bytes: u64,
-    /// Some of it must not be moved yet.
+    /// True if some of the data must not be relocated yet.
     pub(crate) is_held: bool,
 }
 
-/// How much room the log has.
+/// The level of free space in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
-    /// Half of it or more.
+    /// At least half of the log is free.
     Plenty,
     Some,
-    /// Appends will soon be refused.
+    /// Appends will soon be rejected.
     Tight,
 }
 
-/// Live rows that are to be moved, gathered by a sweep: a portion at a time, in the order of their keys.
+/// A batch of live rows to relocate. A liveness scan collects each batch in key order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Gathering {
-    /// What they are gathered of.
+    /// The segments whose rows are collected.
     victims: BTreeSet<SegmentNo>,
-    /// Those up to here came in earlier portions.
+    /// The last key of the previous batch.
     after: Option<Key>,
     rows: Vec<Row>,
     portion_rows: usize,
-    /// There are more than go into this portion.
+    /// True if more rows remain than fit in this batch.
     has_more: bool,
 }
 
 impl Gathering {
-    /// A sweep has come by a live row.
+    /// Offers a live row that the scan has visited.
     pub(crate) fn pass(&mut self, row: &Row) {
         if !self.victims.contains(&SegmentNo(row.place.file.0)) || self.after.is_some_and(|after| row.key <= after) {
             return;
@@ -82,93 +85,97 @@ impl Gathering {
     }
 }
 
-/// What is being moved, and what was.
+/// The state of the log cleaner.
 #[derive(Debug, Default)]
 pub(crate) struct Cleaner {
-    /// What the next sweep gathers.
+    /// The batch that the next scan should collect.
     wanted: Gathering,
-    /// Rows whose frames are moved, those that lie first last.
+    /// The rows to relocate, in reverse log order.
     todo: Vec<Row>,
-    /// Where the piece of the log that is here begins, and its bytes.
+    /// The most recently read range of the log, with its start LSN.
     piece: Option<(Lsn, Bytes)>,
     is_reading: bool,
-    /// Nothing is read before this time, after a failure.
+    /// The earliest time for the next read after a failure.
     retry_at_us: Option<u64>,
-    /// Rows of moved frames in the open extent, whose places count from its beginning.
+    /// The rows of the moved frames in the open extent, with offsets relative to the extent.
     open: Vec<Row>,
-    /// Where those were before.
+    /// The source segments of those rows.
     open_sources: BTreeSet<SegmentNo>,
-    /// By segment whose table is not in force: the rows of what was moved to it.
+    /// The relocated rows, by destination segment, until that segment's table is active.
     moved: BTreeMap<SegmentNo, Moved>,
     moved_count: usize,
-    /// Bytes that may be moved, and when they were counted. Below 0 after a long row.
+    /// The rate limiter's balance in bytes and the time of its last refill. A long row can make it negative.
     credit: (i64, u64),
-    /// When an extent was sealed last, and when one with moved frames.
+    /// The time at which the last extent was sealed. `moved_us` is the same for extents with moved frames.
     sealed_us: u64,
     moved_us: u64,
-    /// Segments with rows that cannot be moved: they stay as they are.
+    /// Segments that contain rows that cannot be relocated. They are left as they are.
     stuck: BTreeSet<SegmentNo>,
-    /// The same until the next sweep: see [`Live::is_held`].
+    /// Segments that are skipped until the next scan. See [`SegmentLiveness::is_pinned`].
     held: BTreeSet<SegmentNo>,
-    /// Segments with damage: what is in them is moved, whatever room there is. What is damaged comes from another replica.
+    /// Segments with corruption. They are cleaned regardless of free space, and their corrupt records are fetched from
+    /// another replica.
     damaged: BTreeSet<SegmentNo>,
-    /// The same, but they have no table yet.
+    /// Segments with corruption that have no table yet.
     suspects: BTreeSet<SegmentNo>,
-    /// The frames of a row that have come from there.
+    /// A row and its frames, as fetched from another replica.
     lent: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
 }
 
-/// What was moved to one segment.
+/// The rows that were relocated to one segment.
 #[derive(Debug)]
 struct Moved {
     rows: Vec<Row>,
-    /// Where it was before.
+    /// The segments that the rows came from.
     sources: BTreeSet<SegmentNo>,
-    /// Held in the segment, so that it stays until its table is in force.
+    /// A reference into the segment, which keeps it from being freed before its table is active.
     held: Lsn,
 }
 
 impl Cleaner {
-    /// What is wanted of the next sweep. Nothing is while there is something to do.
+    /// Returns the batch that the next scan should collect, or `None` while rows are still queued.
     pub(crate) fn wanted(&self) -> Option<&Gathering> {
         Some(&self.wanted).filter(|wanted| !wanted.victims.is_empty() && self.todo.is_empty())
     }
 
-    /// A segment does not give back what was written to it, and another replica may. Those up to `left` have tables.
+    /// Marks a segment as corrupt, so that it is repaired from another replica. Segments up to `indexed_through` have
+    /// tables.
     pub(crate) fn suspect(&mut self, segment: SegmentNo, left: SegmentNo) {
         let of = if segment <= left { &mut self.damaged } else { &mut self.suspects };
         of.insert(segment);
     }
 
-    /// Whether a sweep is wanted, since something is damaged that can be moved.
+    /// Returns true if a scan is needed because a corrupt segment can be cleaned.
     pub(crate) fn has_damage(&self) -> bool {
         self.todo.is_empty() && self.damaged.iter().any(|segment| self.wants_mending(*segment))
     }
 
-    /// Whether a segment is damaged, and was not moved yet as far as it can be. That shows in tables only later.
+    /// Returns true if a segment is corrupt and has not yet been cleaned as far as possible. Tables reflect the
+    /// cleaning only later.
     fn wants_mending(&self, segment: SegmentNo) -> bool {
         self.damaged.contains(&segment) && self.may_move(segment)
     }
 
-    /// Not what was moved already: it would be moved once more.
+    /// Returns true if a segment may be chosen as a victim. A segment that was just cleaned is excluded, or its rows
+    /// would be relocated twice.
     fn may_move(&self, segment: SegmentNo) -> bool {
         !self.stuck.contains(&segment) && !self.held.contains(&segment) && !self.was_moved(segment)
     }
 
-    /// Whether something was moved out of a segment, which tables do not show yet.
+    /// Returns true if rows were relocated out of a segment and the tables do not reflect that yet.
     fn was_moved(&self, segment: SegmentNo) -> bool {
         let mut sources = self.moved.values().map(|moved| &moved.sources).chain([&self.open_sources]);
         sources.any(|sources| sources.contains(&segment))
     }
 
-    /// Another replica has answered for the row that is moved next: with nothing where it has none of it.
+    /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
     pub(crate) fn lend(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
         self.is_reading = false;
         self.lent = Some((row, frames));
     }
 
-    /// Chooses by what is live in each segment that has a table, and by the room that the log has. Rows of what was moved are to be no
-    /// more than `rows_max`, if that is possible.
+    /// Chooses victim segments from the liveness of each indexed segment and the level of free space. Keeps the number
+    /// of relocated rows within `rows_max` where possible.
     pub(crate) fn choose(&mut self, live: &BTreeMap<SegmentNo, Live>, segment_bytes: u64, room: Room, rows_max: usize) {
         self.wanted = Gathering { portion_rows: rows_max.min(TODO_MAX), ..Gathering::default() };
         if !self.todo.is_empty() || self.moved_count >= rows_max {
@@ -177,8 +184,8 @@ impl Cleaner {
         let held: Vec<_> = live.iter().filter(|(_, live)| live.rows_count > 0).collect();
         let (live_bytes, all_bytes) =
             (held.iter().map(|(_, l)| l.bytes).sum::<u64>(), held.len() as u64 * segment_bytes);
-        // A log that is mostly live, or has room in plenty, is left alone, but for what costs next to nothing: what is moved lies
-        // among what is appended meanwhile, and would be moved again as soon as that is dead.
+        // If the log is mostly live or has plenty of space, clean only nearly empty segments. Relocated data is mixed
+        // with new appends and has to be relocated again once those are dead.
         let part_max = match room {
             Room::Tight if live_bytes < all_bytes / PART * ENOUGH_LIVE => TIGHT_LIVE_MAX,
             Room::Some if live_bytes < all_bytes / PART * ENOUGH_LIVE => LIVE_MAX,
@@ -195,7 +202,7 @@ impl Cleaner {
         let (mut rows_count, mut gained, mut victims) = (0, 0, BTreeSet::new());
         for (segment, live) in sparse {
             rows_count += live.rows_count;
-            // With less than two a full log would gain nothing.
+            // A full log gains nothing from fewer than two victims.
             let rows_max = if victims.len() < 2 {
                 rows_max.saturating_mul(PAIR_PARTS).max(PAIR_ROWS_MIN)
             } else {
@@ -207,16 +214,17 @@ impl Cleaner {
             gained += segment_bytes - live.bytes;
             victims.insert(*segment);
         }
-        // In a log that is full, the segment that they are moved to may have to be left before it is: still one is gained.
+        // In a full log, the destination segment may have to be closed before it is full. Require a net gain of one
+        // segment even then.
         let mends = victims.iter().any(|segment| self.damaged.contains(segment));
         if mends || gained >= if room == Room::Tight { segment_bytes } else { segment_bytes / 2 } {
             self.wanted.victims = victims;
         }
     }
 
-    /// Takes a portion of rows. If there are more, the next sweep gathers them.
+    /// Queues a batch of rows. If more remain, the next scan collects them.
     pub(crate) fn take(&mut self, portion: Gathering) {
-        assert!(self.todo.is_empty(), "rows are gathered for a cleaner that has none");
+        assert!(self.todo.is_empty(), "rows are collected only while the cleaner's queue is empty");
         let Gathering { victims, mut rows, portion_rows, has_more, .. } = portion;
         self.wanted = match rows.last() {
             Some(last) if has_more => {
@@ -228,17 +236,18 @@ impl Cleaner {
         self.todo = rows;
     }
 
-    /// Nothing more of this stream is moved of what was gathered.
+    /// Removes a stream's rows from the queue.
     pub(crate) fn forget(&mut self, (group, stream): (GroupId, StreamId)) {
         self.todo.retain(|row| !row.key.is_of(group, stream));
     }
 
-    /// Rows of what was moved to a segment.
+    /// Returns the rows that were relocated to a segment.
     pub(crate) fn moved_to(&self, segment: SegmentNo) -> &[Row] {
         self.moved.get(&segment).map_or(&[], |moved| &moved.rows)
     }
 
-    /// The table of a segment is in force. Returns what was held in it, if anything was moved to it.
+    /// Releases the rows relocated to a segment whose table has become active. Returns the reference held in that
+    /// segment, if any.
     pub(crate) fn let_go(&mut self, segment: SegmentNo) -> Option<Lsn> {
         self.damaged.extend(self.suspects.take(&segment));
         let moved = self.moved.remove(&segment)?;
@@ -246,7 +255,7 @@ impl Cleaner {
         Some(moved.held)
     }
 
-    /// Memory of all rows.
+    /// Returns the memory used by queued and relocated rows.
     pub(crate) fn memory_bytes(&self) -> usize {
         (self.todo.capacity() + self.moved_count) * size_of::<Row>()
     }
@@ -256,31 +265,31 @@ impl Cleaner {
         self.credit = ((self.credit.0 + earned.cast_signed()).min(CREDIT_BYTES_MAX), now.mono_us);
     }
 
-    /// Whether it has something to do, and nothing to wait for.
+    /// Returns true if the cleaner has rows to relocate and is not waiting for anything.
     fn is_ready(&self, now: Now) -> bool {
         !self.todo.is_empty() && !self.is_reading && self.retry_at_us.is_none_or(|at| at <= now.mono_us)
     }
 
-    /// What it is at, in words for the simulator.
+    /// Describes the cleaner's state for the simulator's diagnostics.
     pub(crate) fn doing(&self) -> String {
         let Self { wanted, todo, is_reading, retry_at_us, moved, credit, stuck, .. } = self;
         let moved: Vec<_> = moved.iter().map(|(segment, moved)| (segment.0, moved.rows.len())).collect();
         format!(
-            "cleaning {wanted:?}, {} rows of {} B to move, reading {is_reading}, again at {retry_at_us:?}, moved {moved:?}, credit \
-             {credit:?}, stuck {stuck:?}",
+            "cleaning {wanted:?}, {} rows of {} B to move, reading {is_reading}, retry at {retry_at_us:?}, \
+             moved {moved:?}, credit {credit:?}, stuck {stuck:?}",
             todo.len(),
             todo.iter().map(|row| u64::from(row.frames_bytes)).sum::<u64>()
         )
     }
 
-    /// Proves what holds between two steps.
+    /// Checks the invariants that hold between steps.
     pub(crate) fn check(&self, has: impl Fn(SegmentNo) -> bool) {
         assert_eq!(self.moved_count, self.moved.values().map(|moved| moved.rows.len()).sum::<usize>());
         for (segment, moved) in &self.moved {
-            assert!(has(*segment), "segment {} is gone before its table names what was moved to it", segment.0);
+            assert!(has(*segment), "segment {} was freed before its table recorded the relocated rows", segment.0);
             assert!(
                 moved.rows.iter().all(|row| row.place.file.0 == segment.0),
-                "a row is of the segment it is kept for"
+                "a relocated row must point into its destination segment"
             );
         }
         assert!(self.todo.is_sorted_by_key(|row| std::cmp::Reverse(row.place)));
@@ -288,7 +297,7 @@ impl Cleaner {
 }
 
 impl Shard {
-    /// Puts moved frames into the open extent, as many as may go with it. When something else is in it, it goes anyway.
+    /// Adds a bounded amount of moved frames to the open extent, so that they share a write with any other data in it.
     pub(crate) fn move_frames(&mut self, now: Now, effects: &mut Effects) {
         if !self.cleaner.is_ready(now) || self.is_draining {
             return;
@@ -296,7 +305,7 @@ impl Shard {
         self.cleaner.retry_at_us = None;
         self.cleaner.earn(now, self.bytes_to_move_per_s());
         if self.tables_wait_for_others() {
-            // What is moved would take room and make none.
+            // Relocating now would consume space without freeing any.
             self.cleaner.retry_at_us = Some(now.mono_us + PAUSE_US);
             return;
         }
@@ -345,7 +354,7 @@ impl Shard {
                     left_bytes = left_bytes.saturating_sub(bytes);
                     self.move_row(row, &frames);
                 }
-                // The segment was used again meanwhile, or is damaged.
+                // The segment has been reused, or is corrupt.
                 None => return self.borrow_to_move(row, effects),
             }
         }
@@ -353,12 +362,14 @@ impl Shard {
         self.cleaner.piece = None;
     }
 
-    /// Whether a segment that was left has an entry which is durable here and not decided: neither it nor any behind it gets a table until then.
+    /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
+    /// nor any later one gets a table until then.
     fn tables_wait_for_others(&self) -> bool {
         self.geometry.segment(self.applied_to()) < self.geometry.segment(self.applied_end)
     }
 
-    /// Twice as much whenever half of the room is gone: who has room in plenty must not see in his appends that any is made.
+    /// Returns the cleaner's rate limit, which doubles each time the free space halves. With plenty of space, cleaning
+    /// must not affect append latency.
     fn bytes_to_move_per_s(&self) -> u64 {
         if self.is_tight() {
             return TIGHT_BYTES_PER_S;
@@ -367,15 +378,16 @@ impl Shard {
         (BYTES_PER_S * (self.half_bytes() >> 20) / room_mib).clamp(BYTES_PER_S, TIGHT_BYTES_PER_S)
     }
 
-    /// Half of what the log may have.
+    /// Returns half of the log's capacity.
     pub(crate) const fn half_bytes(&self) -> u64 {
         self.config.segments_max * self.geometry.segment_bytes / 2
     }
 
-    /// Chooses what is moved next, by what a sweep has found to be live.
+    /// Chooses the next victims from the result of a liveness scan.
     pub(crate) fn choose_to_move(&mut self, live: &BTreeMap<SegmentNo, Live>) {
         if self.config.has_tier {
-            // What is in the tier is let go of instead. What is not must stay where its entries were written: so it is known when it is.
+            // With a tier, uploaded segments are evicted instead. Other records must stay in their entries' segments,
+            // because upload progress is tracked by segment.
             self.cleaner.damaged.clear();
             return;
         }
@@ -390,9 +402,11 @@ impl Shard {
         self.cleaner.choose(live, segment_bytes, room, rows_max);
     }
 
-    /// When to leave the segment that frames were moved to, though there be room in it: what they came from stays in use until it
-    /// has its table. So it would for ever in a full log, since nothing is appended that would fill the segment, and for long in one
-    /// that few write to. The rest of the segment is lost until it is cleaned itself, so several have to come free for it.
+    /// Returns the time at which to close the destination segment early.
+    ///
+    /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
+    /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
+    /// must free several victims.
     fn leaves_segment_us(&self) -> Option<u64> {
         let moved = self.cleaner.moved.get(&self.space.current()?)?;
         if !self.cleaner.todo.is_empty() || self.cleaner.wanted.after.is_some() || !self.space.has_ready() {
@@ -411,8 +425,11 @@ impl Shard {
         ((emptied >= SOURCES_MIN || mends) && can_spare).then_some(self.cleaner.moved_us + LEAVE_US)
     }
 
-    /// Whether nothing can be moved for want of log, or what was moved cannot come to count, and nothing else makes room. What is kept for
-    /// moving is enough for one process. But what a crash interrupts is dead weight, and several in a row use all of it up.
+    /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect, and
+    /// nothing else is freeing space.
+    ///
+    /// The cleaner's reserve suffices for one run of the process. Relocations that a crash interrupts waste space,
+    /// however, and several crashes in a row can exhaust the reserve.
     pub(crate) fn is_stuck(&self) -> bool {
         if self.cleaner.todo.is_empty() && self.cleaner.moved.is_empty() {
             return false;
@@ -425,7 +442,7 @@ impl Shard {
         lacks_room && !self.is_being_emptied()
     }
 
-    /// Whether the records of a row are still there.
+    /// Returns true if the records of a row are still live.
     fn is_there(&self, row: &Row) -> bool {
         let whose = (row.key.group, row.key.stream);
         let stream = self.state.group(whose.0).and_then(|at| self.state.groups[at].agreed.catalog.get(whose.1));
@@ -433,7 +450,7 @@ impl Shard {
         self.space.has(SegmentNo(row.place.file.0)) && floor.is_some_and(|floor| row.end_seq_num > floor)
     }
 
-    /// The next row cannot be moved: what its segment holds stays where it is.
+    /// Skips the next row, which cannot be relocated, and excludes its segment from cleaning.
     fn give_up(&mut self, row: &Row) {
         self.cleaner.todo.pop();
         self.cleaner.stuck.insert(SegmentNo(row.place.file.0));
@@ -446,20 +463,20 @@ impl Shard {
         for (header, payload) in frames {
             let put = self.writer.open().put_bytes(FrameHeader { kind: FrameKind::Moved, ..*header }, payload);
             start.get_or_insert(put.offset);
-            end = put.offset + u32::try_from(put.header.frame_bytes()).expect("an extent is a few MiB");
+            end = put.offset + u32::try_from(put.header.frame_bytes()).expect("an extent is at most a few MiB");
         }
-        let start = start.expect("a row has a frame");
+        let start = start.expect("a row has at least one frame");
         let bytes = end - start;
         self.work.add(frames.len() as u64 * STAGED + bytes as u64 / COPIED_BYTES as u64);
         self.cleaner.credit.0 -= i64::from(bytes);
         self.stats.moved_bytes_total += u64::from(bytes);
         let place = Place { offset: u64::from(start), ..row.place };
-        let frames_count = u32::try_from(frames.len()).expect("an extent has few frames");
+        let frames_count = u32::try_from(frames.len()).expect("an extent's frame count fits in u32");
         self.cleaner.open.push(Row { place, span_bytes: bytes, frames_bytes: bytes, frames_count, ..row });
         self.cleaner.open_sources.insert(SegmentNo(row.place.file.0));
     }
 
-    /// The open extent goes to `lsn`: so it is known where the moved frames in it are.
+    /// Assigns final positions to the moved frames in the open extent, which is being sealed at `lsn`.
     pub(crate) fn place_moved(&mut self, now: Now, lsn: Lsn) {
         self.cleaner.sealed_us = now.mono_us;
         if self.cleaner.open.is_empty() {
@@ -482,7 +499,8 @@ impl Shard {
         cleaner.moved_count += moved.rows.len() - before;
     }
 
-    /// A search for what a stream has in segments that have left memory now begins in those that frames were moved to, too.
+    /// Extends the range of indexed segments that is searched for a stream to include `segment`, to which its frames
+    /// were relocated.
     pub(crate) fn widen_cold(&mut self, (group, stream): (GroupId, StreamId), segment: SegmentNo) {
         let Some(at) = self.state.group(group) else { return };
         if let Some(stream) = self.state.groups[at].agreed.catalog.get_mut(stream) {
@@ -490,7 +508,7 @@ impl Shard {
         }
     }
 
-    /// The next row is damaged here: another replica may have it.
+    /// Fetches the next row from another replica, because it is corrupt locally.
     fn borrow_to_move(&mut self, row: Row, effects: &mut Effects) {
         self.cleaner.is_reading = true;
         self.cleaner.piece = None;
@@ -501,7 +519,7 @@ impl Shard {
         let first = IndexEntry::of_row(row, self.geometry).lsn;
         let segment = self.geometry.segment(first);
         let base = Lsn(first.0 - first.0 % BLOCK_BYTES as u64);
-        // Rows that lie close behind come with it.
+        // Read extra, so that nearby rows need no further read.
         let wanted = (first.0 - base.0 + u64::from(row.span_bytes)).max(PIECE_BYTES);
         let len = wanted.next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
         self.last_read += 1;
@@ -509,11 +527,11 @@ impl Shard {
         self.reads.insert(id, Waiting::Mover(base));
         self.cleaner.is_reading = true;
         self.stats.log_reads_total += 1;
-        let (offset, len) = (self.geometry.offset(base), u32::try_from(len).expect("a piece is a few MiB"));
+        let (offset, len) = (self.geometry.offset(base), u32::try_from(len).expect("a read is at most a few MiB"));
         effects.push(Effect::ReadLog { id, segment, offset, len });
     }
 
-    /// A piece of the log that frames are moved out of has come.
+    /// Handles the completion of a log read for the cleaner.
     pub(crate) fn piece_to_move(
         &mut self,
         now: Now,
@@ -533,7 +551,7 @@ impl Shard {
         }
     }
 
-    /// Sends an extent of moved frames on its way when nothing else has come for a while.
+    /// Writes an extent of only moved frames if nothing else has been written for a while.
     pub(crate) fn move_alone(&mut self, now: Now, effects: &mut Effects) {
         if self.next_move_us(now).is_none_or(|at| at > now.mono_us) {
             return;
@@ -545,7 +563,7 @@ impl Shard {
         }
     }
 
-    /// When an extent of moved frames is due, if nothing else goes before.
+    /// Returns the time at which an extent of only moved frames is due, unless another write comes first.
     pub(crate) fn next_move_us(&self, now: Now) -> Option<u64> {
         if self.is_draining {
             return None;
@@ -554,14 +572,14 @@ impl Shard {
             return Some(retry_at_us);
         }
         if !self.writer.may_seal() {
-            // Whatever is on its way has us asked again.
+            // The completion of the extent in flight polls the cleaner again.
             return None;
         }
         let moves_us = self.cleaner.is_ready(now).then(|| self.next_turn_us());
         moves_us.into_iter().chain(self.leaves_segment_us()).min()
     }
 
-    /// When nothing else has been written for long enough.
+    /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.
     fn next_turn_us(&self) -> u64 {
         let pause_us = if self.is_tight() { TIGHT_PAUSE_US } else { PAUSE_US };
         (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + TIGHT_PAUSE_US)
@@ -573,47 +591,49 @@ fn holds(base: Lsn, piece: &Bytes, row: &Row, geometry: Geometry) -> bool {
     entry.lsn >= base && entry.end().0 <= base.0 + piece.len() as u64
 }
 
-/// In so many parts a segment is measured.
+/// The denominator of the live fractions below.
 const PART: u64 = 16;
-/// Segments with less than this live are moved when half of the log is used,
+/// Once half of the log is used, segments with a live fraction below this are cleaned.
 const LIVE_MAX: u64 = 8;
-/// or with less than this when it is short of room,
+/// When space is low, segments with a live fraction below this are cleaned.
 const TIGHT_LIVE_MAX: u64 = 12;
-/// as long as less than this of all of them is live;
+/// The two thresholds above apply only while the overall live fraction is below this.
 const ENOUGH_LIVE: u64 = 10;
-/// those with less than this are moved in any case.
+/// Segments with a live fraction below this are always cleaned.
 const ALWAYS_LIVE_MAX: u64 = 2;
-/// Rows that are moved in one go.
+/// The maximum number of rows in one batch.
 const TODO_MAX: usize = 128 << 10;
-/// Two segments may have so many times the rows that are to be moved at most, and so many in any case, as a full log needs both.
+/// A full log needs two victims, so the first two may exceed the row limit by this factor, and may always have
+/// `PAIR_ROWS_MIN` rows.
 const PAIR_PARTS: usize = 2;
 const PAIR_ROWS_MIN: usize = 2 * TODO_MAX;
-/// Part of the memory for the index that rows of moved frames may take until they are in a table; but so many may in any case.
+/// Relocated rows may use one part in this many of the index memory until they are in a table, but always
+/// `MOVED_ROWS_MIN` rows.
 const MOVED_PART: usize = 4;
 const MOVED_MIN: usize = 256;
-/// Moved with one extent; a row more than that is not begun.
+/// The bytes relocated per extent. No further row is started beyond this.
 const PORTION_BYTES: usize = 64 << 10;
-/// Frames looked at in one go, and those of a row.
+/// The number of frames scanned per call, which the last row may exceed.
 const LOOKS_MAX: u32 = 2048;
-/// Bytes moved in a second while half of the log is free, and when it is short of room. A device that syncs 400 MiB/s is busy with the
-/// lesser of them, read and written, for one part in a hundred of the time.
+/// The cleaner's rate while half of the log is free. At this rate, reads and writes use 1% of a disk that syncs 400
+/// MiB/s. `LOW_SPACE_BYTES_PER_S` applies when space is low.
 const BYTES_PER_S: u64 = 2 << 20;
 const TIGHT_BYTES_PER_S: u64 = 64 << 20;
-/// What may be saved up, and what is worth to be begun.
+/// The rate limiter's maximum balance. `CREDIT_BYTES_MIN` is the balance needed to start a row.
 const CREDIT_BYTES_MAX: i64 = 256 << 10;
 const CREDIT_BYTES_MIN: i64 = 8 << 10;
-/// Longer rows stay where they are.
+/// Rows that span more log than this are not relocated.
 const SPAN_BYTES_MAX: u32 = 4 << 20;
-/// Read at once.
+/// The minimum size of a log read.
 const PIECE_BYTES: u64 = 256 << 10;
-/// So long after the last extent one is written for moved frames alone: whoever appends now and then seldom meets it.
+/// The idle time after which a cleaner-only extent is written, so that occasional appends rarely wait behind one.
 const PAUSE_US: u64 = 50_000;
 const TIGHT_PAUSE_US: u64 = 2_000;
-/// A segment is left early when so many come free by it,
+/// The number of victims that must become free to justify closing the destination segment early.
 const SOURCES_MIN: usize = 3;
-/// and nothing was moved to it for so long.
+/// The time without relocations after which the destination segment may be closed early.
 const LEAVE_US: u64 = 5_000_000;
-/// Pause after a failed read.
+/// The delay after a failed read.
 const RETRY_US: u64 = 1_000_000;
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! What is live leaves segments that hold little else.
+//! Tests that the log cleaner relocates live records out of sparse segments.
 
 use model::{Failure, Unavailable};
 
 use crate::event::{Op, Reply};
 use crate::shard::rig::{Rig, append_op, batch, command};
 
-/// Appends, and lets time pass while there is no room.
+/// Appends a record, advancing time while the log is full.
 fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
     for _ in 0..200 {
         let reply = rig.append(stream, &[body]);
@@ -15,7 +15,7 @@ fn append(rig: &mut Rig, stream: &str, body: &[u8]) {
         };
         rig.pass(100);
     }
-    panic!("there is no room for ever: {}", rig.shard.doing());
+    panic!("the log stayed full: {}", rig.shard.doing());
 }
 
 fn trim_all(rig: &mut Rig, stream: &str, up_to: u64) {
@@ -24,7 +24,7 @@ fn trim_all(rig: &mut Rig, stream: &str, up_to: u64) {
     assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
 }
 
-/// One small record lies in each segment that is full of what is trimmed.
+/// Fills segments with trimmed data, leaving one small live record in each.
 fn fill(rig: &mut Rig, rounds: std::ops::Range<u64>) {
     let body = vec![b'x'; 500_000];
     for round in rounds {
@@ -48,12 +48,12 @@ fn check_kept(rig: &mut Rig, rounds: std::ops::Range<u64>) {
 #[test]
 fn one_live_record_does_not_keep_a_segment() {
     let mut rig = Rig::new();
-    // Eight segments may exist, six of them full.
+    // The log may have eight segments, of which six can hold data.
     fill(&mut rig, 0..24);
     assert!(rig.shard.stats().moved_bytes_total > 0);
     check_kept(&mut rig, 0..24);
-    // What was moved is found after a crash, and moved on.
-    let (mut rig, _) = Rig::recover(rig.disk).expect("nothing is damaged");
+    // Relocated records survive a crash and can be relocated again.
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
     check_kept(&mut rig, 0..24);
     fill(&mut rig, 24..48);
     check_kept(&mut rig, 0..48);
@@ -68,10 +68,10 @@ fn what_was_moved_is_trimmed_and_deleted_like_anything_else() {
     for round in 0..12 {
         trim_all(&mut rig, &format!("kept-{round}"), 1);
     }
-    let (mut rig, _) = Rig::recover(rig.disk).expect("nothing is damaged");
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
     for round in 0..12 {
         let records = rig.read_all(&format!("kept-{round}"), 1);
-        assert!(records.iter().all(|(position, _)| position.seq_num >= 1), "a trimmed record is back");
+        assert!(records.iter().all(|(position, _)| position.seq_num >= 1), "a trimmed record reappeared");
     }
 }
 
@@ -96,13 +96,13 @@ fn a_log_that_is_full_of_what_has_died_since_is_emptied() {
     let is_full = |reply: &Reply| matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::LogFull)));
     while !is_full(&rig.append(&format!("kept-{kept_count}"), &[format!("record of {kept_count}").as_bytes()])) {
         kept_count += 1;
-        assert!(kept_count < 100, "it is never full");
+        assert!(kept_count < 100, "the log never filled up");
         for _ in 0..12 {
             rig.append("bulk", &[&body]);
         }
     }
-    assert!(kept_count > 5, "each segment has a record that is kept: {kept_count}");
-    // Nobody appends any more, or trims anything else.
+    assert!(kept_count > 5, "each segment should have a live record: {kept_count}");
+    // No appends or trims follow this one.
     trim_all(&mut rig, "bulk", u64::MAX >> 1);
     rig.pass(20_000);
     for _ in 0..30 {
@@ -114,7 +114,7 @@ fn a_log_that_is_full_of_what_has_died_since_is_emptied() {
 #[test]
 fn a_full_log_is_emptied_of_more_rows_than_are_moved_in_one_go() {
     let mut rig = Rig::new();
-    // So 256 rows go into a portion.
+    // This limits a batch to 256 rows.
     rig.shard.config.index_bytes_max = 1;
     let body = vec![b'x'; 500_000];
     let mut kept_count = 0;
@@ -123,7 +123,7 @@ fn a_full_log_is_emptied_of_more_rows_than_are_moved_in_one_go() {
             rig.append(&format!("kept-{kept}"), &[format!("record of {kept}").as_bytes()]);
         }
         kept_count += 300;
-        assert!(kept_count < 10_000, "it is never full");
+        assert!(kept_count < 10_000, "the log never filled up");
         for _ in 0..12 {
             rig.append("bulk", &[&body]);
         }
@@ -149,7 +149,7 @@ fn a_log_that_few_write_to_is_cleaned_too() {
     }
     trim_all(&mut rig, "bulk", u64::MAX >> 1);
     let before = rig.shard.stats();
-    // Nobody writes any more, and there is room enough.
+    // No more writes follow, and the log has enough free space.
     rig.pass(600_000);
     let after = rig.shard.stats();
     assert_eq!(after.log_full, 0);

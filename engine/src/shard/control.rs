@@ -1,4 +1,7 @@
-//! Streams and basins: create, ensure, reconfigure, delete, and the deletion of what is in a basin (s2-wire.md 1.8, 4.9).
+//! Control-plane operations on streams and basins: create, ensure, reconfigure and delete, including the removal of a
+//! deleted basin's streams.
+//!
+//! See `docs/reference/s2-compatibility.md` for their semantics.
 
 use std::sync::Arc;
 
@@ -106,7 +109,7 @@ impl Shard {
         reply: Option<(ReplyTo, Reply)>,
     ) {
         let index = self.state.groups[group].next_index();
-        // New appends follow it at once.
+        // New appends use the new configuration immediately.
         let (ahead, agreed) = self.state.groups[group].faces();
         ahead.streams.configure(&agreed.catalog, id, Arc::clone(&config), index);
         self.stage_control(group, ControlOp::ConfigureStream { id, config }, reply);
@@ -130,7 +133,8 @@ impl Shard {
             Ok(None) => return self.fail(to, (not_found(target), Ticket::AT_ONCE), effects),
             Err(refusal) => return self.fail(to, refusal, effects),
         };
-        // Whoever is answered lets go of the claim, which may be a later one than this stream had.
+        // After this reply the requester releases its claim, which may be newer than the one this stream was created
+        // for.
         self.spend_ticket(target);
         match self.stream(place).outlook() {
             Outlook::Creating | Outlook::Active => {
@@ -152,7 +156,7 @@ impl Shard {
         self.stage_control(group, ControlOp::DeleteStream { id, at_ms: now.wall_ms }, reply);
     }
 
-    /// The stream if there is one; being deleted is a refusal.
+    /// Returns the stream if it exists. Fails if it is being deleted.
     fn live_place(&self, target: &Target) -> Result<Option<Place>, Refusal> {
         let Some(place) = self.find(target)? else { return Ok(None) };
         match self.stream(place).outlook() {
@@ -167,7 +171,7 @@ impl Shard {
         self.live_place(target)?.ok_or_else(|| (not_found(target), Ticket::AT_ONCE))
     }
 
-    /// The basin if there is one; being deleted is a refusal.
+    /// Returns the basin if it exists. Fails if it is being deleted.
     fn live_basin(&self, name: &BasinName) -> Result<Option<(&Basin, Ticket)>, Refusal> {
         if self.is_draining {
             return Err((model::Unavailable::Draining.into(), Ticket::AT_ONCE));
@@ -249,7 +253,7 @@ impl Shard {
 
     pub(crate) fn delete_basin(&mut self, now: Now, to: ReplyTo, name: &BasinName, effects: &mut Effects) {
         match self.live_basin(name) {
-            // Deleting it again is as good as deleting it.
+            // Deletion is idempotent.
             Err((Failure::Rejected(_), ticket)) => self.reply_after(ticket, to, Reply::Done, effects),
             Err(refusal) => self.fail(to, refusal, effects),
             Ok(None) => self.fail(to, (Rejected::BasinNotFound(name.clone()).into(), Ticket::AT_ONCE), effects),
@@ -263,7 +267,7 @@ impl Shard {
         }
     }
 
-    /// Makes a basin under a name that is free, unless there are as many as may be.
+    /// Creates a basin with an unused name, unless the basin limit has been reached.
     fn make_basin(
         &mut self,
         now: Now,
@@ -305,8 +309,8 @@ impl Shard {
         self.stage_control(METADATA, op, reply);
     }
 
-    /// The metadata group: tells all data groups to drop the streams of basins whose deletion is durable and has been seen; and
-    /// those again that have not said for a while that they did.
+    /// On the metadata leader, requests all data groups to drop the streams of basins whose deletion is durable and
+    /// visible. Repeats the request to groups that have not confirmed it for a while.
     pub(crate) fn drop_basins(&mut self, now: Now, effects: &mut Effects) {
         let Some(metadata) = self.state.group(GroupId::METADATA) else { return };
         let Some(lead) = &mut self.state.groups[metadata].lead else { return };
@@ -327,7 +331,7 @@ impl Shard {
     }
 
     pub(crate) fn group_message(&mut self, now: Now, to: GroupId, message: GroupMessage, effects: &mut Effects) {
-        // Who is not answered says it again, to whoever leads the group then.
+        // The message can be dropped: its sender retries with the group's current leader.
         let Some(at) = self.state.group(to) else { return };
         if self.state.groups[at].lead.is_none() {
             return;
@@ -346,9 +350,9 @@ impl Shard {
         self.do_chores(now, effects);
     }
 
-    /// The drop of a basin is applied in a group: whoever waits for records of its streams hears of it at once.
+    /// Immediately fails the readers that wait on a basin's streams, after a group has applied the basin's drop.
     pub(crate) fn close_readers_of(&mut self, group: GroupId, basin: BasinId, effects: &mut Effects) {
-        let at = self.state.group(group).expect("what is applied is of a group of this shard");
+        let at = self.state.group(group).expect("applied entries belong to a group of this shard");
         let catalog = &self.state.groups[at].agreed.catalog;
         let waited_on = self.waiters.streams_of(group);
         let closed: Vec<_> = waited_on.filter(|id| catalog.get(*id).is_some_and(|s| s.basin == basin)).collect();
@@ -358,7 +362,7 @@ impl Shard {
         }
     }
 
-    /// Takes some streams out of a basin that is gone.
+    /// Removes a bounded number of streams of a deleted basin.
     pub(crate) fn take_out_streams(&mut self, now: Now, effects: &mut Effects) {
         let streams_max = planted!(TAKE_OUT_MAX, DropInOneStep => usize::MAX);
         let Some((group, basin, change)) = self.state.take_out(streams_max) else { return };
@@ -366,7 +370,7 @@ impl Shard {
         self.tell_dropped(group, basin, effects);
     }
 
-    /// Tells the metadata group when a group has dropped a basin and has none of its streams left.
+    /// Notifies the metadata group once a group has dropped a basin and removed all of its streams.
     pub(crate) fn tell_dropped(&self, group: usize, basin: BasinId, effects: &mut Effects) {
         if self.state.has_dropped(group, basin) {
             let message = GroupMessage::BasinDropped(basin, self.state.groups[group].id);
@@ -375,12 +379,12 @@ impl Shard {
     }
 }
 
-/// The ticket of an entry of the metadata group.
+/// Returns the apply point of an entry of the metadata group.
 pub(crate) const fn in_metadata(index: u64) -> Ticket {
     Ticket { group: METADATA, index }
 }
 
-/// One page out of what several groups have in order of name, and whether there is more.
+/// Merges the name-ordered stream lists of several groups into one page. Also returns whether more streams follow.
 pub(crate) fn merge_lists<'a>(
     lists: impl Iterator<Item = impl Iterator<Item = &'a Stream>>,
     limit: usize,
@@ -396,9 +400,9 @@ pub(crate) fn merge_lists<'a>(
     (page, has_more)
 }
 
-/// Basins that groups are told of in one step; the next go on with the timer.
+/// The maximum number of basin drops announced per step. The timer continues with the rest.
 const DROPS_MAX: usize = 64;
-/// The position of the metadata group on the shard that has it: it has the lowest number.
+/// The index of the metadata group on its shard. It comes first because it has the lowest group ID.
 pub(crate) const METADATA: usize = 0;
-/// Streams taken out in one go: a few hundred microseconds of work, for which appends and reads wait.
+/// The maximum number of streams removed per step. That blocks appends and reads for a few hundred microseconds.
 const TAKE_OUT_MAX: usize = 128;

@@ -1,18 +1,24 @@
-//! A replica that lacks entries which no leader has any more copies what its group agrees on, row by row, each with the records that are
-//! not here. Others write on meanwhile, so rows are of different ages, as in a checkpoint; and as behind a checkpoint, an entry does
-//! only what a row has not seen ([`Group::wants`]).
+//! Snapshot install, for a replica that needs entries that no leader retains any more.
+//!
+//! The replica fetches the group's applied state row by row, along with the records that it lacks. The group keeps
+//! accepting writes, so the snapshot is fuzzy: its rows are current to different entries, as in a checkpoint. As in
+//! recovery, a later entry changes only the rows that do not reflect it yet ([`Group::should_apply`]).
 //!
 //! ```text
-//! Lacks -> the chunk list, page by page
-//!       -> each page of rows: their records -> moved frames in the log -> durable -> in the index -> the rows
-//!       -> a checkpoint in force -> the consensus goes on behind the last entry that was applied when the first row was asked for
+//! snapshot needed -> the chunk list, page by page
+//!   -> each page of rows: fetch records -> moved frames in the log -> durable -> indexed -> install the rows
+//!   -> checkpoint committed -> Raft resumes after the entry that the source had applied when the snapshot started
 //! ```
-//! From the first row until that checkpoint is in force nothing else of the group's log counts here, and it is no leader. Every entry that
-//! is missing is on a quorum without this replica, so whoever may lead lacks none of them. A crash costs what was copied since the last
-//! checkpoint.
 //!
-//! A copy that finds no room goes through the rest of the rows without their records: what is trimmed or deleted there goes here, too. Then the
-//! group stays as a crash would leave it, and the next has its turn, since it may be that one whose dead records fill the log.
+//! From the first row until that checkpoint is committed, the group's local log is ignored and the replica cannot lead.
+//! Every missing entry is on a quorum that excludes this replica, so every possible leader has it. A crash loses the
+//! progress since the last checkpoint.
+//!
+//! If the disk fills up, the install processes the remaining rows without their records, which still applies the
+//! source's trims and deletions. It then suspends the group in the state that a crash would leave, and continues with
+//! the next group, whose dead records may be what fills the log.
+//!
+//! See ADR 0016 and ADR 0040.
 
 mod fetcher;
 mod response;
@@ -47,30 +53,32 @@ use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::row::Entries;
 use crate::stream::state::Stream;
 
-/// The copy of one group that is being made here, and the questions of others that are being answered.
+/// The snapshot that this shard is installing, and the snapshot requests of other replicas that it is serving.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     made: Option<Copying>,
     source: Source,
-    /// The first segment with records that were copied or purged since the last checkpoint was begun.
+    /// The first segment with records that were installed or purged since the last checkpoint started.
     unsaved: Option<SegmentNo>,
-    /// The same of those before, until a checkpoint with them is in force.
+    /// Like `unsaved`, for earlier changes, until a checkpoint that includes them is committed.
     saving: Option<SegmentNo>,
-    /// Segments that a copy has taken records from since the last checkpoint was begun. No entry says that these are gone, so a start looks for them.
+    /// Segments from which an install has released records since the last checkpoint started. No log entry records the
+    /// release, so recovery would still expect these segments.
     held: BTreeSet<SegmentNo>,
-    /// The same of those before, until a checkpoint without them is in force.
+    /// Like `pinned`, for earlier releases, until a checkpoint that reflects them is committed.
     held_before: Vec<SegmentNo>,
-    /// A copy was put aside, and a checkpoint would make room.
+    /// True if an install was suspended and a checkpoint would free space.
     owes_checkpoint: bool,
-    /// The group whose copy was last put aside for want of room, and when the next is begun; until all groups are whole.
+    /// The group whose install was last suspended for lack of space, and the time at which the next install may start.
+    /// Cleared once all groups are complete.
     put_aside: Option<(usize, u64)>,
 }
 
-/// A group that is being copied. One at a time: the others wait.
+/// A snapshot install in progress. A shard installs one group at a time.
 #[derive(Debug)]
 struct Copying {
     group: usize,
-    /// Whom it asks.
+    /// The replica that requests are sent to.
     of: ReplicaId,
     /// The rows that were requested, if any.
     asked: Option<Cursor>,
@@ -79,82 +87,83 @@ struct Copying {
     /// The pages of the chunk list that have arrived, and the consecutive timeouts of the request for the next one.
     chunks: IndexedChunkList,
     page_timeouts: u32,
-    /// Answers in a row that were of no use.
+    /// The number of consecutive responses that made no progress.
     in_vain: u32,
-    /// The last entry that was applied there when the copy was begun, and its term.
+    /// The index and term of the last entry that the source had applied when the snapshot started.
     to: (u64, u64),
-    /// All that the log has of the group lies before this place, or in the open extent: [`UNPLACED`].
+    /// The LSN before which all of the group's earlier log entries lie, or [`UNPLACED`] if some are in the open extent.
     begins: Lsn,
-    /// Rows that have come, each with its age.
+    /// Received rows, each with the entry index that it is current to.
     rows: VecDeque<(u64, Box<Stream>)>,
     /// The records that those rows lack.
     fetcher: Fetcher,
     /// True once the records of those rows have been requested.
     is_fetched: bool,
-    /// Where they go on.
+    /// The cursor of the next page of rows.
     next: Option<Cursor>,
-    /// Frames that have come, until there is room for them.
+    /// Received frames that wait for space in the open extent.
     frames: VecDeque<(FrameHeader, Bytes)>,
-    /// Those in the log that are not known to be durable, each with its extent.
+    /// Frames written to the log but not yet durable, each with the LSN of its extent.
     written: VecDeque<(Lsn, BatchOp)>,
     state: CopyState,
-    /// Since when it goes without records, for want of room.
+    /// The time since which records are skipped for lack of space.
     short_since_us: Option<u64>,
 }
 
-/// How far a copy is.
+/// The phase of a snapshot install.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyState {
-    /// Something is still to be copied.
+    /// Rows or records are still being transferred.
     NotYet,
-    /// A checkpoint is to be begun.
+    /// The transfer is complete and a checkpoint must be started.
     Complete,
-    /// It is being made.
+    /// The checkpoint is being written.
     Checkpoint,
-    /// It is in force.
+    /// The checkpoint is committed.
     InForce,
 }
 
-/// What becomes of a row that has come.
+/// The local state of a stream, compared with a received row.
 enum Found {
-    /// What is here is as new.
+    /// The local state is at least as new as the row.
     Here,
-    /// Records from this number on are not here.
+    /// The records from this sequence number on are missing.
     Lacks(u64),
-    /// All of them are here.
+    /// All of the row's records are present.
     Whole,
-    /// More is here than whoever was asked has by now.
+    /// The local stream is further along than the source's row.
     Behind,
 }
 
 impl Copies {
-    /// Whether the log of a group counts for nothing.
+    /// Returns true if a snapshot of `group` is being installed, so that its local log is ignored.
     pub(crate) fn is_of(&self, group: usize) -> bool {
         self.made.as_ref().is_some_and(|made| made.group == group)
     }
 
-    /// Whether a group is as far as its copy, and its consensus does not go on from there yet.
+    /// Returns true if the snapshot of `group` is fully transferred but Raft has not resumed from it yet.
     pub(crate) fn is_complete(&self, group: usize) -> bool {
         self.made.as_ref().is_some_and(|made| made.group == group && made.state != CopyState::NotYet)
     }
 
-    /// Whether a group is being copied.
+    /// Returns true if any snapshot is being installed.
     pub(crate) const fn is_under_way(&self) -> bool {
         self.made.is_some()
     }
 
-    /// Whether a copy waits for a checkpoint.
+    /// Returns true if an install is waiting for a checkpoint.
     pub(crate) fn wants_checkpoint(&self) -> bool {
         self.owes_checkpoint || self.made.as_ref().is_some_and(|made| made.state == CopyState::Complete)
     }
 
-    /// Whether a group is not whole for want of room.
+    /// Returns true if a group is incomplete for lack of space.
     pub(crate) const fn lack_room(&self) -> bool {
         self.put_aside.is_some()
     }
 
-    /// Whether a crash would forget records that were copied into this segment. It gets no table then: they would be copied again, in other
-    /// pieces, and rows of a stream must not overlap.
+    /// Returns true if a crash would lose track of records installed into this segment. Such a segment must not get a
+    /// table yet: the records would be fetched again with different boundaries, and the rows of a stream must not
+    /// overlap.
     pub(crate) fn may_forget(&self, segment: SegmentNo) -> bool {
         self.saving.into_iter().chain(self.unsaved).any(|first| first <= segment)
     }
@@ -167,7 +176,7 @@ impl Copies {
         self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
     }
 
-    /// A checkpoint is begun, which has all that was copied by now.
+    /// Records the start of a checkpoint, which will include everything installed so far.
     pub(crate) fn begin_saving(&mut self) {
         self.saving = self.saving.into_iter().chain(self.unsaved.take()).min();
         self.held_before.extend(std::mem::take(&mut self.held));
@@ -178,28 +187,29 @@ impl Copies {
         self.made.iter_mut().for_each(|made| made.in_vain = 0);
     }
 
-    /// Whether nobody who was asked is as far as what is here.
+    /// Returns true if repeated requests found no replica that is as far along as the local state.
     fn is_stuck(&self) -> bool {
         self.made.as_ref().is_some_and(|made| made.in_vain >= IN_VAIN_MAX)
     }
 
-    /// A checkpoint is begun, in force, or given up: for a copy that was at `from`.
+    /// Moves the install to phase `to` if it is in phase `from`. Called when a checkpoint starts, commits or fails.
     pub(crate) fn turn(&mut self, from: CopyState, to: CopyState) {
         if let Some(made) = self.made.as_mut().filter(|made| made.state == from) {
             made.state = to;
         }
     }
 
-    /// What is being copied, in words for the simulator.
+    /// Describes the install for the simulator's diagnostics.
     pub(crate) fn doing(&self) -> String {
         let Some(Copying { group, of, asked, in_vain, to, begins, rows, fetcher, frames, written, state, .. }) =
             &self.made
         else {
-            return "nothing is copied".to_owned();
+            return "no snapshot is being installed".to_owned();
         };
         format!(
-            "group {group} is copied to {to:?}, {state:?}, from {begins:?}; {asked:?} is asked of {of:?}, {in_vain} times in vain; {} rows, {} \
-             incomplete streams, {} frames and {} written are left",
+            "installing a snapshot of group {group} at {to:?}, {state:?}, from {begins:?}; requested {asked:?} \
+             from {of:?}, {in_vain} responses without progress; remaining: {} rows, {} incomplete streams, {} \
+             queued frames, {} frames not yet durable",
             rows.len(),
             fetcher.missing_count(),
             frames.len(),
@@ -207,7 +217,7 @@ impl Copies {
         )
     }
 
-    /// The open extent, with the last frames in it, goes to `lsn`.
+    /// Assigns `lsn` to the open extent, which holds the most recently written frames.
     pub(crate) fn placed(&mut self, lsn: Lsn) {
         let Some(made) = &mut self.made else { return };
         if made.begins == UNPLACED {
@@ -240,7 +250,8 @@ impl Copying {
         }
     }
 
-    /// What is here of the row's place is not what was meant: its rows are asked for again, in a while.
+    /// Discards the current page because `row` does not match the local stream, and requests rows again from its slot
+    /// after a pause.
     fn look_again(&mut self, now: Now, row: StreamId) {
         self.rows.clear();
         self.asked = Some(Cursor::Streams(place_of(row).into()));
@@ -277,14 +288,14 @@ impl Copying {
 }
 
 impl Shard {
-    /// A group lacks what its leader does not have any more.
+    /// Starts installing a snapshot of a group whose leader no longer has the entries that this replica needs.
     pub(crate) fn lacks(&mut self, at: usize, leader: ReplicaId) {
         if self.peers.copies.made.is_none() {
             self.peers.copies.made = Some(Copying::new(at, leader));
         }
     }
 
-    /// Time has passed: what was not answered is asked again, of another; and what a crash interrupted is begun.
+    /// Repeats timed-out requests at another replica, and restarts installs that a crash interrupted.
     pub(crate) fn mind_copies(&mut self, now: Now, effects: &mut Effects) {
         if self.peers.copies.made.is_none() {
             self.take_up_copy(now);
@@ -299,7 +310,7 @@ impl Shard {
         self.copy_on(now, effects);
     }
 
-    /// Begins with the next group that is here in part, if its time has come.
+    /// Starts the install of the next incomplete group, once any pause has elapsed.
     fn take_up_copy(&mut self, now: Now) {
         let (groups, voters) = (&self.state.groups, &self.config.voters);
         let (first, from_us) = self.peers.copies.put_aside.map_or((0, 0), |(last, from_us)| (last + 1, from_us));
@@ -313,26 +324,26 @@ impl Shard {
         }
     }
 
-    /// All rows were seen, and there was no room for the records of some.
+    /// Suspends an install that has processed all rows but had no space for some of their records.
     fn put_copy_aside(&mut self, now: Now, at: usize, short_since_us: u64) {
         let (copies, group) = (&mut self.peers.copies, &self.state.groups[at]);
         let pause_us = (ASIDE_PAUSES * (now.mono_us - short_since_us)).clamp(PAUSE_US, ASIDE_US_MAX);
         (copies.made, copies.put_aside) = (None, Some((at, now.mono_us + pause_us)));
         copies.owes_checkpoint = group.undead.is_some() || !copies.held.is_empty() || !copies.held_before.is_empty();
         if let Some(current) = self.space.current() {
-            // No stream has more here than its row said.
+            // No local stream is further along than its row.
             self.state.ends.bound(current, at, group.rows_to.max(group.applied_index));
         }
         self.tier.look();
     }
 
-    /// A checkpoint is in force, with all that copies had done when it was begun.
+    /// Handles the commit of a checkpoint, which includes everything installed before it started.
     pub(crate) fn copies_saved(&mut self) {
         self.peers.copies.saving = None;
         for segment in std::mem::take(&mut self.peers.copies.held_before) {
             self.space.release(self.geometry.start(segment));
         }
-        // What the log has of a group that is being copied counts no more after a crash, either.
+        // From now on, recovery also ignores the old log entries of incomplete groups.
         self.state.groups.iter_mut().filter(|group| group.is_partial).for_each(|group| group.undead = None);
     }
 
@@ -360,7 +371,7 @@ impl Shard {
         effects.push(Effect::SendPeer { to, group, message: PeerMessage::Copy(message), frames });
     }
 
-    /// Goes on with what has come, until something is missing.
+    /// Processes received rows and records until the install has to wait.
     pub(crate) fn copy_on(&mut self, now: Now, effects: &mut Effects) {
         self.write_copied(now, effects);
         self.request_records(now, effects);
@@ -390,12 +401,13 @@ impl Shard {
                 Found::Lacks(_) if !self.has_room_to_copy(now) => self.peers.copies.moves_on(),
                 Found::Lacks(_) if !is_fetched => return self.fetch_records(now, group, (age, row), false, effects),
                 Found::Behind if self.peers.copies.is_stuck() => {
-                    // Whoever was further is gone, and whoever leads may need this replica to get there.
+                    // The replica that was further along is gone, and the leader may need this replica to make
+                    // progress.
                     return self.fetch_records(now, group, (age, row), true, effects);
                 }
                 // The row is outdated: the sender no longer has its stream, or is behind this replica.
                 Found::Lacks(_) | Found::Behind => {
-                    let made = self.peers.copies.made.as_mut().expect("just seen");
+                    let made = self.peers.copies.made.as_mut().expect("an install is in progress");
                     return made.look_again(now, row.id);
                 }
             }
@@ -427,7 +439,7 @@ impl Shard {
         self.copy_on(now, effects);
     }
 
-    /// Whether the copy takes records. Once it has left some out it takes no more.
+    /// Returns true if the install may store records. Once it has skipped any, it skips all the rest.
     fn has_room_to_copy(&mut self, now: Now) -> bool {
         let has_log = self.has_log_to_follow(self.peers.followed_bytes);
         let Some(made) = &mut self.peers.copies.made else { return false };
@@ -461,19 +473,21 @@ impl Shard {
                 }
                 // The snapshot starts when the last page of the chunk list arrives.
                 let from = if matches!(from, Cursor::Chunks { .. }) { Cursor::Start } else { from };
-                // Whoever was asked is behind the one before; or a checkpoint is being made that takes the group for whole.
+                // Reject the page if its sender is behind the previous source, or if a running checkpoint treats the
+                // group as complete.
                 let is_late = match from {
                     Cursor::Start | Cursor::Chunks { .. } => self.checkpoint.is_being_made(),
                     Cursor::Basins(Some(_)) | Cursor::Tokens(_) => applied_index < self.state.groups[group].basins_to,
                     Cursor::Basins(None) | Cursor::Streams(_) => applied_index < made.to.0,
                 };
-                // A start takes entries for committed up to the age of any row: so none may come later from a leader who was deposed by then.
+                // Recovery treats entries up to any row's index as committed. Reject rows from a newer term, so that a
+                // deposed leader cannot supply such entries later.
                 let term = self.state.groups[group].replica.term();
                 if is_late || came.group.as_ref().is_some_and(|row| row.hard_state.term > term) {
                     made.again_us = now.mono_us + PAUSE_US;
                     made.in_vain += 1;
                     if made.in_vain >= IN_VAIN_MAX && from != Cursor::Start {
-                        // The replica that was further is gone.
+                        // The replica that was further along is gone.
                         made.restart();
                     }
                     return None;
@@ -516,28 +530,31 @@ impl Shard {
         Some(())
     }
 
-    /// Takes over what has no records, and keeps the rows of streams that have.
+    /// Applies the parts of a page that have no records, and queues the stream rows.
     fn take_rows(&mut self, now: Now, at: usize, from: &Cursor, (age, came): (u64, Came), effects: &mut Effects) {
         let mut ops = Vec::new();
         let applied_index = self.state.groups[at].applied_index;
         if *from == Cursor::Start && came.group.as_ref().is_some_and(|group| group.applied_index > applied_index) {
-            // Whoever may lead has all that is committed, and this replica has no vote for one that lacks it. Not sooner: a checkpoint
-            // that takes the group for whole needs its entries. Some of them may be committed: nobody here will know.
+            // Discard the unapplied log. Every possible leader has all committed entries, and this replica does not
+            // vote for a candidate that lacks them. This cannot happen earlier, because a checkpoint that treats the
+            // group as complete needs the entries. Some of them may be committed, but this replica will never learn
+            // that.
             self.forget_from(at, applied_index + 1);
         }
-        let made = self.peers.copies.made.as_mut().expect("it was asked for");
+        let made = self.peers.copies.made.as_mut().expect("the rows were requested by the current install");
         let Group { agreed, applied_index, rows_to, basins_to, is_partial, .. } = &mut self.state.groups[at];
         if *from != Cursor::Start {
-            // Whoever is asked next may be less far.
+            // The next source may be less far along.
             *rows_to = (*rows_to).max(age);
         }
         match from {
             Cursor::Start | Cursor::Chunks { .. } => {
-                // What is here in part is made whole with any leader's: it may need this replica to get further, and has in its log what
-                // is newer here.
+                // An incomplete group accepts any leader's snapshot. That leader may need this replica to make
+                // progress, and its log has whatever is newer here.
                 let helps = |group: &GroupRow| group.applied_index > *applied_index || *is_partial;
                 let Some(group) = came.group.filter(helps) else {
-                    // Whoever leads by now is no further, and may need this replica. It is told again if it lacks something.
+                    // The current leader is not ahead and may need this replica. It will signal again if a snapshot is
+                    // needed.
                     self.peers.copies.made = None;
                     return;
                 };
@@ -593,7 +610,7 @@ impl Shard {
         }
     }
 
-    /// Does what the operation does that would lead to what was copied.
+    /// Applies a synthetic operation that brings the local state in line with the snapshot.
     fn do_copied(&mut self, now: Now, at: usize, op: &ControlOp, effects: &mut Effects) {
         let (group, index) = (self.state.groups[at].id, self.state.groups[at].applied_index);
         let change = self.state.apply_control(at, index, op);
@@ -608,11 +625,12 @@ impl Shard {
         self.carry(group, change, now.mono_us, effects);
     }
 
-    /// Makes what is here of a stream a beginning of what its row says.
+    /// Makes the local stream a prefix of `row`, and reports which records are still missing.
     fn begin_row(&mut self, now: Now, at: usize, age: u64, row: &Stream, effects: &mut Effects) -> Found {
         let catalog = &self.state.groups[at].agreed.catalog;
         let namesake = catalog.find(row.basin, &row.name).filter(|id| *id != row.id);
-        // After a restart, a stream that was copied in part has the age of its group, so that age proves nothing.
+        // After a restart, a partly installed stream inherits its group's index, so that index does not show that the
+        // stream is current.
         let is_current = |stream: &Stream| stream.as_of >= age && stream.as_of > self.state.groups[at].applied_index;
         if catalog.is_dropped(row.basin)
             || self.state.is_gone(row.basin)
@@ -631,16 +649,17 @@ impl Shard {
             let new = Stream::new(row.id, row.basin, row.name.clone(), row.config.clone(), row.created_ms);
             self.state.groups[at].agreed.catalog.insert(new);
         }
-        let stream = self.state.groups[at].agreed.catalog.get_mut(row.id).expect("it is here now");
-        // It is of no age before it is whole: after a crash another replica may be asked, which is less far.
+        let stream = self.state.groups[at].agreed.catalog.get_mut(row.id).expect("the stream exists or was just inserted");
+        // The stream is not current to any entry until it is complete. After a crash, the source may be a replica that
+        // is less far along.
         stream.as_of = 0;
         if stream.tail.seq_num < row.trim_point {
-            // Nothing is left of what was here, and nothing is there of what lies between.
+            // All local records are trimmed, and so are those between the local tail and the trim point.
             stream.tail = Position { seq_num: row.trim_point, timestamp: stream.tail.timestamp };
             stream.trim_point = row.trim_point;
         }
         if stream.trim_point > row.trim_point {
-            // A row of another replica, which is further, has been begun.
+            // A row from a replica that is further along was partly installed earlier.
             return Found::Behind;
         }
         match stream.tail.seq_num.cmp(&row.tail.seq_num) {
@@ -650,11 +669,11 @@ impl Shard {
         }
     }
 
-    /// All records of a row are here: all else is taken from it.
+    /// Installs the remaining fields of a row whose records are all present.
     fn end_row(&mut self, at: usize, age: u64, row: Stream) {
         let group = &mut self.state.groups[at];
         let config = group.agreed.catalog.intern(row.config.clone());
-        let stream = group.agreed.catalog.get_mut(row.id).expect("its records are here");
+        let stream = group.agreed.catalog.get_mut(row.id).expect("a stream with installed records exists");
         let index = std::mem::take(&mut stream.index);
         let as_of = planted!(age, CopyAppliedAgain => 0);
         let (deadline_s, attended_s) = (stream.deadline_s, stream.attended_s);
@@ -664,7 +683,7 @@ impl Shard {
         group.rows_to = group.rows_to.max(age);
     }
 
-    /// Puts records that have come into the open extent, as far as there is room.
+    /// Writes received frames to the open extent, as far as space allows.
     pub(crate) fn write_copied(&mut self, now: Now, effects: &mut Effects) {
         loop {
             let frames = self.peers.copies.made.as_ref().and_then(|made| made.frames.front());
@@ -675,13 +694,13 @@ impl Shard {
             let Some(made) = &mut self.peers.copies.made else { return };
             let Some((header, payload)) = made.frames.pop_front() else { return };
             let put = self.writer.open().put_bytes(header, &payload);
-            let op = batch_op(&put.header, &payload, put.offset as usize).expect("looked at when it came");
+            let op = batch_op(&put.header, &payload, put.offset as usize).expect("the frame was validated on receipt");
             made.written.push_back((UNPLACED, op));
             self.stage.ops_count += 1;
         }
     }
 
-    /// Everything up to the end of the extent at `lsn` is durable: records in it are there.
+    /// Indexes the installed records in all extents up to the one at `lsn`, which are now durable.
     pub(crate) fn copies_durable(&mut self, now: Now, lsn: Lsn, effects: &mut Effects) {
         loop {
             let Some(made) = &mut self.peers.copies.made else { return };
@@ -701,11 +720,11 @@ impl Shard {
         self.copy_on(now, effects);
     }
 
-    /// All is here.
+    /// Completes the transfer once all rows and records are installed.
     fn copied(&mut self, now: Now, at: usize, effects: &mut Effects) {
         let Some(made) = &mut self.peers.copies.made else { return };
         let group = &mut self.state.groups[at];
-        // A term is promised before it is applied: the leader is heard of soon.
+        // A term must be in the hard state before its entries are applied. The leader's next message will advance it.
         if group.replica.term() < made.to.1 || made.begins == UNPLACED {
             return;
         }
@@ -713,12 +732,12 @@ impl Shard {
         (group.applied_index, group.applied_term, group.begins) = (made.to.0, made.to.1, made.begins);
         group.is_partial = false;
         group.log = GroupLog::default();
-        // What the log has of the group up to here is dead.
+        // The group's existing log entries are obsolete.
         self.stage.dead.insert(at);
         self.pass_over(now, at, effects);
     }
 
-    /// The copy is in force, and nothing of the log before it will be asked for.
+    /// Resumes Raft from a checkpointed snapshot. Earlier log entries are no longer needed.
     fn go_on_behind_copy(&mut self, at: usize) {
         let of_group = |(group, _): &(usize, u64)| *group == at;
         let is_promising = self.peers.promises(at)
@@ -738,12 +757,13 @@ impl Shard {
     }
 }
 
-/// Rows that have come.
+/// A decoded page of a snapshot.
 #[derive(Default)]
 pub(crate) struct Came {
     pub(crate) group: Option<GroupRow>,
     pub(crate) last_basin_id: u64,
-    /// The same when the first basins were put: of those up to here none is missing that was not deleted.
+    /// The last basin ID when the first basins were encoded. Every basin up to this ID is included unless it was
+    /// deleted.
     pub(crate) known_basin_id: Option<u64>,
     pub(crate) basins: Vec<(BasinInfo, Option<u64>)>,
     tokens: Vec<TokenChange>,
@@ -784,7 +804,7 @@ impl Came {
     }
 }
 
-/// What is here up to `last` and has not come: it is gone.
+/// Returns the local keys up to `last` that are not in the received page, and so have been deleted.
 fn missing<'a, K: Ord + Clone + 'a>(
     here: impl Iterator<Item = &'a K>,
     last: Option<&K>,
@@ -794,14 +814,15 @@ fn missing<'a, K: Ord + Clone + 'a>(
     here.take_while(|key| last.is_none_or(|last| *key <= last)).filter(|key| !came.contains(key)).cloned().collect()
 }
 
-/// Places for streams in one answer.
+/// The number of catalog slots covered by one page.
 const PLACES: usize = 1024;
-/// What is not answered by then is asked again, of another replica.
+/// The timeout after which a request is repeated at another replica.
 const AGAIN_US: u64 = 500_000;
-/// After so many answers that were of no use it is not waited any longer for a replica that is further.
+/// The number of responses without progress after which the install stops waiting for a replica that is further along.
 const IN_VAIN_MAX: u32 = 4;
-/// What is about to change is looked at again after this.
+/// The delay before retrying when the state is expected to change soon.
 const PAUSE_US: u64 = 100_000;
-/// Behind a copy that found no room, so many times what its rows took; and no longer than this.
+/// After an install is suspended, the pause is this multiple of the time that its remaining rows took, up to
+/// `SUSPEND_US_MAX`.
 const ASIDE_PAUSES: u64 = 4;
 const ASIDE_US_MAX: u64 = 2_000_000;

@@ -1,4 +1,5 @@
-//! What is damaged or missing when a shard comes up: refused by name, survived, or told when it is read.
+//! Tests of startup with corrupt or missing files: the shard fails with an error that names them, recovers, or reports
+//! the corruption on read.
 
 use model::Failure;
 use model::config::BasinConfig;
@@ -15,23 +16,23 @@ fn a_segment_without_its_header_is_damage_where_the_log_may_go_on() {
     let mut rig = Rig::new();
     rig.ask(Op::CreateStream { target: target("s"), spec: spec(), request_key: None });
     let mut disk = rig.disk;
-    // No later segment tells of it.
+    // No later segment refers to it.
     disk.segments.retain(|segment, _| *segment == SegmentNo(1));
     disk.segments.get_mut(&SegmentNo(1)).expect("the first")[5] ^= 1;
-    let refusal = Rig::recover(disk).err().expect("refused");
-    assert!(refusal.text.contains("0000000000000001.seg does not begin with its header"), "{refusal}");
+    let refusal = Rig::recover(disk).err().expect("recovery should fail");
+    assert!(refusal.text.contains("0000000000000001.seg does not begin with a valid header"), "{refusal}");
 }
 
 #[test]
 fn a_file_whose_number_is_no_segments_is_passed_over() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
-    // Anybody may put a file of this name there: `ffffffffffffffff.seg`.
+    // Any program could create a file named `ffffffffffffffff.seg`.
     let copy = rig.disk.segments[&SegmentNo(1)].clone();
     rig.disk.segments.insert(SegmentNo(u64::MAX), copy);
     let report = inspect(&config(), &rig.disk);
     assert!(report.recovery.is_ok() && report.segments.last().expect("two").format.is_none());
-    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is whole");
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
     assert_eq!(rig.read_all("s", 0).len(), 1);
 }
 
@@ -46,7 +47,7 @@ fn the_largest_epoch_on_the_disk_stops_no_start() {
     let (mut stray, _) = ExtentHeader::decode(&file[BLOCK_BYTES..]).expect("the first extent");
     (stray.epoch, stray.lsn, stray.durable_lsn) = (u32::MAX, end, Lsn(0));
     file[offset..offset + EXTENT_HEADER_BYTES].copy_from_slice(&stray.encode().0);
-    let (mut rig, recovered) = Rig::recover(rig.disk).expect("nothing says that it was durable");
+    let (mut rig, recovered) = Rig::recover(rig.disk).expect("nothing marks the extent as durable");
     assert_eq!((recovered.torn_count, rig.read_all("s", 0).len()), (1, 1));
 }
 
@@ -68,7 +69,7 @@ fn damage_of_what_was_durable_is_refused_by_name() {
     rig.append("other", &[b"x"]);
     let mut disk = rig.disk.clone();
     disk.segments.get_mut(&SegmentNo(1)).expect("exists")[offset] ^= 1;
-    let error = Rig::recover(disk.clone()).err().expect("refused").text;
+    let error = Rig::recover(disk.clone()).err().expect("recovery should fail").text;
     for part in ["0000000000000001.seg", "precious", "--accept-data-loss"] {
         assert!(error.contains(part), "{error}");
     }
@@ -76,7 +77,7 @@ fn damage_of_what_was_durable_is_refused_by_name() {
         Rig::recover_with(ShardConfig { accept_data_loss: true, ..config() }, disk).expect("accepted");
     assert!(recovered.lost.is_some());
     assert!(matches!(rig.append("precious", &[b"again"]), Reply::Appended(_)));
-    Rig::recover(rig.disk).expect("whole again");
+    Rig::recover(rig.disk).expect("the log is intact after truncation");
 }
 
 #[test]
@@ -90,13 +91,13 @@ fn damage_at_the_start_of_a_segment_is_not_looked_for_in_the_one_before() {
         let mut disk = rig.disk.clone();
         assert_ne!(disk.segments[&SegmentNo(2)][offset], 0, "the {part} is there");
         disk.segments.get_mut(&SegmentNo(2)).expect("exists")[offset] ^= 1;
-        let error = Rig::recover(disk.clone()).err().expect("refused").text;
+        let error = Rig::recover(disk.clone()).err().expect("recovery should fail").text;
         assert!(error.contains("segment 0000000000000002.seg"), "{part}: {error}");
         let accepting = ShardConfig { accept_data_loss: true, ..config() };
         let (mut rig, _) = Rig::recover_with(accepting, disk).expect("accepted");
         let left = rig.read_all("s", 0).len();
         rig.append("s", &[b"again"]);
-        let (mut rig, _) = Rig::recover(rig.disk).expect("whole again");
+        let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact after truncation");
         assert_eq!(rig.read_all("s", 0).len(), left + 1);
     }
 }
@@ -111,14 +112,14 @@ fn a_log_is_cut_in_a_segment_that_has_its_table_as_well() {
     }
     assert!(rig.disk.list.is_some() && rig.shard.space.current() > Some(SegmentNo(3)));
     let mut disk = rig.disk;
-    disk.segments.get_mut(&SegmentNo(2)).expect("it is there")[4 << 20] ^= 1;
+    disk.segments.get_mut(&SegmentNo(2)).expect("the segment exists")[4 << 20] ^= 1;
     let accepting = ShardConfig { accept_data_loss: true, ..config() };
     let (mut rig, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
     assert!(recovered.lost.is_some() && recovered.relist.is_some());
     let left = rig.read_all("s", 0).len();
     assert!((8..16).contains(&left), "{left}");
     rig.append("s", &[b"again"]);
-    let (mut rig, _) = Rig::recover(rig.disk).expect("whole again");
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact after truncation");
     assert_eq!(rig.read_all("s", 0).len(), left + 1);
 }
 
@@ -140,8 +141,8 @@ fn an_id_that_lost_damage_gave_is_not_given_again() {
     let accepting = ShardConfig { accept_data_loss: true, ..config() };
     let (mut accepted, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
     assert!(recovered.lost.is_some());
-    // The one that accepted the loss may have given none.
-    let (mut later, _) = Rig::recover(accepted.disk.clone()).expect("whole again");
+    // The run that accepted the loss may not have assigned any ID.
+    let (mut later, _) = Rig::recover(accepted.disk.clone()).expect("the log is intact after truncation");
     for rig in [&mut accepted, &mut later] {
         assert!(create(rig, "new-basin") > lost);
     }
@@ -166,11 +167,11 @@ fn a_missing_segment_is_refused_by_name() {
     }
     assert!(rig.shard.space.current() > Some(SegmentNo(2)));
     rig.disk.segments.remove(&SegmentNo(2));
-    let error = Rig::recover(rig.disk).err().expect("refused").text;
+    let error = Rig::recover(rig.disk).err().expect("recovery should fail").text;
     assert!(error.contains("0000000000000002.seg is missing"), "{error}");
 }
 
-/// One flipped bit in the one checkpoint would lose the shard.
+/// With a single copy, one flipped bit would lose the shard.
 #[test]
 fn of_two_copies_of_a_checkpoint_one_is_enough_and_the_newer_one_is_used() {
     let mut rig = Rig::new();
@@ -200,23 +201,23 @@ fn of_two_copies_of_a_checkpoint_one_is_enough_and_the_newer_one_is_used() {
     };
     let (first, second) = (Some(CheckpointCopy::First), Some(CheckpointCopy::Second));
     assert_eq!(back(newer.clone(), newer.clone()), Ok((None, None)));
-    assert_eq!(back(newer.clone(), None), Ok((first, None)), "as programs before left it");
+    assert_eq!(back(newer.clone(), None), Ok((first, None)), "older versions write only one copy");
     assert_eq!(back(None, newer.clone()), Ok((second, None)));
-    // A crash between their taking effect.
+    // A crash between the commits of the two copies.
     assert_eq!(back(newer.clone(), older.clone()), Ok((first, None)));
     assert_eq!(back(older.clone(), newer.clone()), Ok((second, None)));
     for at in [0, 9, 30, 200, 300] {
-        let (mend, told) = back(flipped(newer, at), newer.clone()).expect("the other is whole");
+        let (mend, told) = back(flipped(newer, at), newer.clone()).expect("the other copy is intact");
         assert!(mend == second && (told.is_some() || at < 60), "{at}: {told:?}");
-        assert_eq!(back(newer.clone(), flipped(newer, at)), Ok((first, None)), "as long, and yet not the same");
-        let (mend, told) = back(flipped(newer, at), older.clone()).expect("the older one is whole, and all is there");
+        assert_eq!(back(newer.clone(), flipped(newer, at)), Ok((first, None)), "the copies have the same length but differ");
+        let (mend, told) = back(flipped(newer, at), older.clone()).expect("the older copy and its log are intact");
         assert!(mend == second && (told.is_some() || at < 60), "{at}: {told:?}");
-        let refused = back(flipped(newer, at), flipped(older, at)).expect_err("neither is whole").to_string();
-        assert!(refused.contains("the checkpoint is damaged"), "{refused}");
+        let refused = back(flipped(newer, at), flipped(older, at)).expect_err("both copies are corrupt").to_string();
+        assert!(refused.contains("the checkpoint is corrupt"), "{refused}");
     }
 }
 
-/// Before the checkpoint nothing is looked at when a shard comes up, so damage shows when it is read.
+/// Recovery does not read the log before the checkpoint, so corruption there is found only by reads.
 #[test]
 fn a_damaged_extent_header_ends_the_read_and_not_the_shard() {
     let mut rig = Rig::new();

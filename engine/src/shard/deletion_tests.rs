@@ -68,7 +68,7 @@ fn an_idle_class_journal_drops_its_old_segments_and_then_stays_idle() {
     let class = || ShardConfig { routes: Routes::of_class(group), default_class: MeteredClass::Standard, ..config() };
     let mut rig = start(class(), Disk::default());
     let write = |rig: &mut Rig, name: &str| {
-        let Reply::Ticket(ticket) = rig.ask(Op::OfClass { group, ask: ClassAsk::Ticket }) else { panic!("no ticket") };
+        let Reply::Ticket(ticket) = rig.ask(Op::OfClass { group, ask: ClassAsk::Ticket }) else { panic!("expected a create token") };
         let target = Target { group, ticket, ..target(name) };
         rig.ask(Op::CreateStream { target: target.clone(), spec: spec(), request_key: None });
         let append = Append { target: target.clone(), create: None, ..append_op(name, batch(&[name.as_bytes()])) };

@@ -1,4 +1,5 @@
-//! The way back: an extent is durable, its entries are committed and applied, answers go out, readers wake.
+//! The end of the append path: when an extent becomes durable, its entries are committed and applied, replies are sent,
+//! and waiting readers are woken.
 
 use std::collections::BTreeSet;
 
@@ -19,23 +20,24 @@ use crate::shard::work::{APPLIED, REMOVED};
 use crate::stream::index::{ENTRY_BYTES, IndexEntry};
 use crate::stream::op::{BatchOp, ControlOp};
 
-/// Streams that got records, and whose readers wait.
+/// The streams that received records and have waiting readers.
 pub(crate) type Woken = BTreeSet<(GroupId, StreamId)>;
 
 impl Shard {
-    /// An extent is durable: acknowledges the contiguous prefix.
+    /// Handles a completed extent write. Only the contiguous prefix of durable extents is acknowledged.
     pub(crate) fn extent_durable(&mut self, now: Now, lsn: Lsn, effects: &mut Effects) {
         self.writer.durable(lsn);
         self.catch_up(now, effects);
-        // In a bucket nothing is torn, and each object costs money.
+        // Writes to object storage cannot be torn and each object costs money, so storage-class shards write no idle
+        // extent.
         if self.config.class().is_none() {
             self.timer.note_durable(now);
         }
         self.go_on(now, effects);
     }
 
-    /// Applies what is durable and serves the readers that this woke, as far as a step may: the rest has its turn behind
-    /// whatever else has come.
+    /// Applies durable extents and serves the readers that they wake, within the step's budget. The rest is handled in
+    /// a later step, after other pending events.
     pub(crate) fn catch_up(&mut self, now: Now, effects: &mut Effects) {
         let mut woken = Woken::new();
         while self.work.units() < APPLY_WORK_MAX {
@@ -44,8 +46,8 @@ impl Shard {
             if !self.config.voters.is_sole() {
                 self.peers.extents.push_back(before);
             }
-            let at = self.sealed.iter().position(|e| e.lsn == lsn).expect("what was written was sealed");
-            let extent = self.sealed.remove(at).expect("just found");
+            let at = self.sealed.iter().position(|e| e.lsn == lsn).expect("every written extent was sealed");
+            let extent = self.sealed.remove(at).expect("the position was just found");
             self.applied_end = Lsn(lsn.0 + extent.bytes);
             self.stats.extents_total += 1;
             self.stats.extent_bytes_total += extent.bytes;
@@ -58,7 +60,7 @@ impl Shard {
         self.serve_told(now, effects);
     }
 
-    /// Serves those who waited for records of these streams.
+    /// Wakes and serves the readers that wait on these streams.
     pub(crate) fn wake_all(&mut self, now: Now, woken: Woken, effects: &mut Effects) {
         for stream in woken {
             self.wake(stream);
@@ -66,7 +68,7 @@ impl Shard {
         self.serve_woken(now, effects);
     }
 
-    /// Whether something waits that needs no event but a turn.
+    /// Returns true if work is ready that needs only another step, not an event.
     pub(crate) fn is_behind(&self) -> bool {
         self.writer.has_durable() || !self.woken.is_empty() || self.has_snapshot_reads_to_start()
     }
@@ -80,7 +82,8 @@ impl Shard {
         }
     }
 
-    /// Tells a group that it is durable so far, the extent at `lsn` included, and applies what that committed.
+    /// Reports to a group's replica that the log is durable through the extent at `lsn`, and applies the entries that
+    /// this commits.
     fn persisted(
         &mut self,
         now: Now,
@@ -104,7 +107,7 @@ impl Shard {
         self.apply_committed(now, group, woken, effects);
     }
 
-    /// Applies what is committed and durable here.
+    /// Applies the entries that are committed and locally durable.
     pub(crate) fn apply_committed(&mut self, now: Now, group: usize, woken: &mut Woken, effects: &mut Effects) {
         if self.peers.copies.is_of(group) {
             return;
@@ -141,7 +144,7 @@ impl Shard {
         for op in entry.ops {
             if may_be_done && !self.state.groups[group].wants(index, &op).unwrap_or_else(|what| panic!("{what}")) {
                 if matches!(op, Staged::Batch(..)) {
-                    // Whose it is comes next, and it is not the batch before.
+                    // An `Origin` operation may follow, and it must not be matched with the previous batch.
                     last = None;
                 }
                 continue;
@@ -175,7 +178,7 @@ impl Shard {
                     let change = self.state.apply_control(group, index, &op);
                     self.carry(group_id, change, durable_us, effects);
                     if let ControlOp::CreateStream { id, .. } = &op {
-                        // Whoever read it while it was being created reads on.
+                        // Readers that arrived during the creation will continue, so count the stream as actively read.
                         self.attend(now, (group, *id));
                     }
                     self.applied_control(group_id, &op, effects);
@@ -217,7 +220,7 @@ impl Shard {
         tail
     }
 
-    /// Carries out what a change of the state means for space, readers and fronts.
+    /// Propagates a state change to the segment reference counts, the readers and the workers.
     pub(crate) fn carry(&mut self, group: GroupId, change: Change, now_us: u64, effects: &mut Effects) {
         if let Some(Retained { stream, lsn, is_first }) = change.retained {
             self.space.retain(lsn);
@@ -228,7 +231,7 @@ impl Shard {
         }
         self.work.add(change.released.len() as u64 + change.closed.len() as u64 * REMOVED);
         self.tables.died(change.cold_bytes);
-        // What is kept of a trim has a bound of its own.
+        // Entries retained for the trim grace period have a separate bound.
         self.index_bytes -= change.released.len() * ENTRY_BYTES;
         let kept_trim = change.trim.filter(|trim| self.keeps_trimmed((group, trim.stream), now_us));
         match kept_trim {
@@ -238,7 +241,7 @@ impl Shard {
             }
             None => self.release(&change.released),
         }
-        // What an earlier trim took is kept only with all that follows it.
+        // Entries from an earlier trim are retained only if all later ones are too.
         let lost = change.trim.filter(|_| kept_trim.is_none()).map(|trim| trim.stream);
         let ends_kept = change.expired.or(lost);
         for stream in ends_kept.into_iter().chain(change.closed.iter().copied()) {
@@ -257,7 +260,7 @@ impl Shard {
         }
     }
 
-    /// Lets go of the log that index entries kept.
+    /// Releases the segment references that these index entries held.
     pub(crate) fn release(&mut self, entries: &[IndexEntry]) {
         for entry in entries {
             let segment = self.geometry.segment(entry.lsn);
@@ -269,7 +272,7 @@ impl Shard {
         }
     }
 
-    /// Whether what a trim took is kept for a while.
+    /// Returns true if trimmed records of this stream are retained for the grace period.
     fn keeps_trimmed(&mut self, whose: (GroupId, StreamId), now_us: u64) -> bool {
         if !self.is_attended(whose, now_us) {
             return false;
@@ -279,18 +282,18 @@ impl Shard {
         !needs_it
     }
 
-    /// Whether the log has so little room that it needs all that trims set free.
+    /// Returns true if space is so low that the log needs all the space that trims free.
     pub(crate) fn needs_trimmed(&self) -> bool {
         let segment_bytes = self.geometry.segment_bytes;
         self.space.room_bytes(self.writer.end()) < full_bytes(segment_bytes) + 2 * segment_bytes
     }
 
-    /// Whether somebody waits for a stream's records, or asked for more of them lately.
+    /// Returns true if a reader is waiting on the stream or has recently continued a read of it.
     fn is_attended(&self, whose: (GroupId, StreamId), now_us: u64) -> bool {
         if Mutation::TrimTakesFromReaders.is_on() {
             return false;
         }
-        let group = self.state.group(whose.0).expect("what is applied is of a group of this shard");
+        let group = self.state.group(whose.0).expect("applied entries belong to a group of this shard");
         let asked_s = self.state.groups[group].agreed.catalog.get(whose.1).map_or(0, |stream| stream.attended_s);
         let recently = asked_s != 0 && u64::from(asked_s) * 1_000_000 + GRACE_US > now_us;
         recently || self.waiters.wait_on(whose)
@@ -299,7 +302,7 @@ impl Shard {
     fn applied_control(&mut self, group: GroupId, op: &ControlOp, effects: &mut Effects) {
         if let ControlOp::DropBasin { basin } = op {
             self.close_readers_of(group, *basin, effects);
-            let group = self.state.group(group).expect("what is applied is of a group of this shard");
+            let group = self.state.group(group).expect("applied entries belong to a group of this shard");
             self.tell_dropped(group, *basin, effects);
         }
         if let ControlOp::ChangeChunks { put, gone, .. } = op {
@@ -308,7 +311,7 @@ impl Shard {
         }
     }
 
-    /// The window of the log that one index entry covers: wider when memory for the index gets short.
+    /// Returns the span of log that one index entry may cover. The span grows as index memory runs low.
     pub(crate) fn window_bytes(&self) -> u32 {
         let index_bytes = self.index_bytes;
         let wide = if index_bytes < self.config.index_bytes_max / 2 {
@@ -318,12 +321,13 @@ impl Shard {
         } else {
             WINDOW_BYTES * 4
         };
-        // What lies in a window can be moved at once.
+        // The cleaner must be able to relocate a whole window in one extent.
         wide.min(u32::try_from(self.config.extent_bytes_max / 2).unwrap_or(u32::MAX))
     }
 }
 
-/// An extent more is applied in a step that has had less work than this.
+/// A step applies another extent only while its work is below this.
 const APPLY_WORK_MAX: u64 = 2_048;
-/// See [`Shard::window_bytes`]: small against the time a device takes to seek, large against an entry.
+/// The base for [`Shard::window_bytes`]. Reading this much takes little time compared with the disk's latency, and it
+/// is large compared with an index entry.
 const WINDOW_BYTES: u32 = 256 << 10;

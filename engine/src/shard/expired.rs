@@ -1,4 +1,6 @@
-//! What has expired among what has left memory: a search through tables for the first row of a stream that is young enough.
+//! Age-based retention for records whose index entries are in tables.
+//!
+//! The expiry point of such a stream is found by searching the tables for its first unexpired row.
 
 use std::sync::Arc;
 
@@ -15,27 +17,28 @@ use crate::shard::tables::{SWEEP_LOOKS, TABLE_BLOCK_BYTES};
 use crate::shard::timer::Chore;
 use crate::stream::state::Stream;
 
-/// A search for the first of a stream's rows that has not expired.
+/// A search for the first unexpired row of a stream.
 #[derive(Debug, Clone)]
 pub(crate) struct Expiry {
     pub(crate) whose: (GroupId, StreamId),
-    /// See [`crate::shard::tables::Tables::moves`].
+    /// The value of [`crate::shard::tables::Tables::relocation_epoch`] when the search started.
     pub(crate) moves: u64,
-    /// The first number that was in memory when the search began: it goes through what lies below, and nothing else.
+    /// The first sequence number indexed in memory when the search started. The search covers only the numbers below
+    /// it.
     pub(crate) end_seq_num: u64,
-    /// What arrived up to then had expired.
+    /// The arrival time, in seconds, up to which records had expired when the search started.
     pub(crate) cutoff_s: u32,
     pub(crate) lookup: Lookup,
 }
 
 impl Shard {
-    /// Looks for what has expired among what has left memory, unless so many searches are under way that it has to wait.
+    /// Starts a search for a stream's expired records in the tables, unless too many searches are in progress.
     pub(crate) fn seek_expired(&mut self, now: Now, whose: (GroupId, StreamId), cutoff_s: u32, effects: &mut Effects) {
         if self.tables.expiries.len() >= EXPIRIES_MAX || self.tables.expiries.contains(&whose) {
             return;
         }
-        let place = self.state.group(whose.0).expect("it is due in a group of this shard");
-        let stream = self.state.groups[place].agreed.catalog.get(whose.1).expect("it is due");
+        let place = self.state.group(whose.0).expect("the due stream belongs to a group of this shard");
+        let stream = self.state.groups[place].agreed.catalog.get(whose.1).expect("a due stream exists");
         let Some(cold) = stream.index.cold() else { return };
         if Mutation::ExpiredFromTier.is_on() && self.config.has_tier {
             return;
@@ -56,7 +59,7 @@ impl Shard {
         fetched: Option<(BlockAt, Block)>,
         effects: &mut Effects,
     ) {
-        // What is no longer there is not what has expired.
+        // Rows were relocated during the search, and a missing row must not be mistaken for an expired one.
         if expiry.moves != self.tables.moves() {
             return self.expiry_failed(expiry.whose);
         }
@@ -69,7 +72,7 @@ impl Shard {
         let keep = |row: &Row| space.knows(SegmentNo(row.place.file.0));
         match expiry.lookup.step(blocks, keep, &mut looks_left) {
             Step::Need(at) => {
-                let offset = self.tables.offset(at).expect("a table stays as long as it is read");
+                let offset = self.tables.offset(at).expect("a table is kept while it is being read");
                 self.read_table(Waiting::Expiry(Box::new(expiry), at), (at.table, offset, TABLE_BLOCK_BYTES), effects);
             }
             Step::Paused => self.expiry_on(now, expiry, fetched, effects),
@@ -78,12 +81,12 @@ impl Shard {
         }
     }
 
-    /// A search could not be carried out. The stream's time comes again.
+    /// Abandons a search. It is retried at the stream's next deadline.
     pub(crate) fn expiry_failed(&mut self, whose: (GroupId, StreamId)) {
         self.tables.expiries.remove(&whose);
     }
 
-    /// The first row that is young enough was found; all that the search went through has expired when there is none.
+    /// Handles the result of a search. `row` is the first unexpired row, or `None` if all searched rows have expired.
     fn found_young(&mut self, now: Now, expiry: &Expiry, row: Option<&Row>) {
         let Expiry { whose, end_seq_num, .. } = *expiry;
         self.tables.expiries.remove(&whose);
@@ -91,7 +94,7 @@ impl Shard {
         let Some(config) = self.state.groups[place].view(whose.1).map(|view| Arc::clone(view.config())) else { return };
         let Some(stream) = self.state.groups[place].agreed.catalog.get_mut(whose.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
-            // They are to be kept for longer since. The stream's time comes again.
+            // The retention period was extended during the search. Retry at the stream's next deadline.
             return;
         }
         let first_hot = stream.index.first_hot(stream.tail.seq_num);
@@ -100,7 +103,7 @@ impl Shard {
                 stream.index.age_cold(row.arrived_s);
                 row.key.first_seq_num.min(first_hot)
             }
-            // What has left memory since was not looked at.
+            // Entries flushed to tables since the search started were not examined.
             None if first_hot != end_seq_num => end_seq_num,
             None => stream.expired_up_to(&config, now_s(now)).min(stream.tail.seq_num),
         };
@@ -108,7 +111,7 @@ impl Shard {
     }
 }
 
-/// Searches for what has expired that may be under way.
+/// The maximum number of concurrent expiry searches.
 const EXPIRIES_MAX: usize = 64;
 
 #[cfg(test)]
@@ -126,12 +129,12 @@ mod tests {
         let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), cipher: None };
         rig.ask(Op::CreateStream { target: target("s"), spec, request_key: None });
         rig.append("s", &[b"old"]);
-        // With nothing younger in it, nobody would look into the table.
+        // Without a younger record in the table, no search would be needed.
         rig.pass(30_000);
         rig.leave_segment();
         rig.held_reads = Some(Vec::new());
         rig.pass(40_000);
-        assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a block of the table is asked for");
+        assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a table block was requested");
         rig.append("s", &[b"young"]);
         rig.leave_segment();
         let (_, stream) = rig
@@ -143,8 +146,8 @@ mod tests {
                 let id: StreamId = g.agreed.catalog.find(model::BasinId(1), &target("s").stream)?;
                 Some((id, g.agreed.catalog.get(id)?))
             })
-            .expect("it is there");
-        assert!(stream.index.entries().is_empty(), "all of it has left memory");
+            .expect("the stream exists");
+        assert!(stream.index.entries().is_empty(), "all index entries were flushed");
         rig.do_held_reads();
         rig.pass(3_000);
         let bodies: Vec<_> = rig.read_all("s", 1).into_iter().map(|(_, body)| body).collect();

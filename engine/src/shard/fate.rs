@@ -1,8 +1,11 @@
-//! Appends of this node's clients that another node was asked for, and that is not heard of any more: what became of them stands in the log, which
-//! this node has a replica of.
+//! Resolves the outcome of a forwarded append whose leader has become unreachable.
 //!
-//! Whoever leads in a term takes such an append only if it was sent to the leader of that term, and notes behind it in the log whose it is. So when an
-//! entry of a later term is applied here, all of that term that ever will be was: what has not come by then was never done.
+//! This node has a replica of the group's log, so it can find the outcome there. A leader accepts a forwarded append
+//! only if it was addressed to that leader's term, and logs the append's origin right after it. Once an entry of a
+//! later term is applied here, every entry of the earlier term that will ever commit has been applied. An append that
+//! has not appeared by then never took effect.
+//!
+//! See ADR 0025.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,16 +20,16 @@ use crate::shard::group::{Group, LogEntry};
 use crate::shard::outcome_cache::{OUTCOMES_MAX, OutcomeCache};
 use crate::shard::stage::Staged;
 
-/// What a shard knows of them.
+/// The outcomes of appends that a shard knows or is waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct Fates {
     outcomes: OutcomeCache,
-    /// What nobody knows yet, by the position of its group and its number.
+    /// Queries whose outcome is not known yet, by group index and origin number.
     open: BTreeMap<(usize, u64), Open>,
-    /// By group: the term of the last entry that was applied when its open ones were looked through.
+    /// For each group, the applied term at which its queries were last examined.
     decided: BTreeMap<usize, u64>,
-    /// Who waits for entries that this node had made as a leader, and that another leader's took the place of. They may be on other nodes yet,
-    /// one of which may lead next.
+    /// Requests whose entries this node proposed as leader and another leader overwrote. The entries may survive on
+    /// another node, which may become the next leader.
     overwritten: Vec<Overwritten>,
 }
 
@@ -36,7 +39,7 @@ struct Overwritten {
     index: u64,
     term: u64,
     to: ReplyTo,
-    /// Not known before time is looked at.
+    /// The deadline, which is set by the first poll.
     until_us: Option<u64>,
 }
 
@@ -49,7 +52,7 @@ struct Open {
 }
 
 impl Fates {
-    /// Whether somebody waits for one of them.
+    /// Returns true if any request is waiting for an outcome.
     pub(crate) fn are_open(&self) -> bool {
         !self.open.is_empty() || !self.overwritten.is_empty()
     }
@@ -61,7 +64,8 @@ impl Fates {
         }
     }
 
-    /// This entry is applied: nothing else ever will be in its place, nor anything of an earlier term behind it.
+    /// Resolves overwritten requests when an entry is applied. No other entry can take its index, and no entry of an
+    /// earlier term can follow it.
     pub(crate) fn settle(&mut self, (group, index): (usize, u64), term: u64, effects: &mut Effects) {
         let is_settled = |of: &mut Overwritten| of.group == group && (of.index == index || of.term < term);
         for of in self.overwritten.extract_if(.., is_settled) {
@@ -71,7 +75,7 @@ impl Fates {
 }
 
 impl Shard {
-    /// Says what became of an append, as soon as that is certain.
+    /// Replies with the outcome of a forwarded append as soon as it is certain.
     pub(crate) fn recall(&mut self, now: Now, to: ReplyTo, (origin, asked_us): (Origin, u64), effects: &mut Effects) {
         let fates = &mut self.peers.fates;
         if let Some(done) = fates.outcomes.get(origin.number) {
@@ -89,7 +93,8 @@ impl Shard {
         fates.open.insert((group, origin.number), Open { term: origin.term, to, asked_us, until_us });
     }
 
-    /// An append is applied that a client of this node has asked for; `None` when others have to say more about it.
+    /// Records that an append forwarded by this node has been applied. `appended` is `None` if applying it is not
+    /// enough to acknowledge it.
     pub(crate) fn came_back(
         &mut self,
         now: Now,
@@ -104,10 +109,11 @@ impl Shard {
         fates.outcomes.insert(now.mono_us, at, number, appended);
     }
 
-    /// Entries of a group are applied: what was sent to a leader before, and has not come, never will.
+    /// Fails the queries for appends that were sent to an earlier term's leader and have not been applied, because they
+    /// never will be.
     pub(crate) fn decide(&mut self, at: usize, effects: &mut Effects) {
         let applied_term = self.state.groups[at].applied_term;
-        // Only a new term decides anything: otherwise many that wait would be looked through with each message.
+        // Only a new term resolves anything. This check avoids scanning all queries on every message.
         if self.peers.fates.decided.insert(at, applied_term) == Some(applied_term) {
             return;
         }
@@ -116,7 +122,8 @@ impl Shard {
         }
     }
 
-    /// Entries of a group were not applied here but copied: what was among them cannot be told.
+    /// Fails a group's queries with "outcome unknown", because a snapshot has replaced the entries that might contain
+    /// the appends.
     pub(crate) fn pass_over(&mut self, now: Now, at: usize, effects: &mut Effects) {
         self.peers.fates.outcomes.mark_gap(now.mono_us, at);
         for (_, open) in self.peers.fates.open.extract_if(of_group(at), |_, _| true) {
@@ -127,7 +134,7 @@ impl Shard {
         }
     }
 
-    /// Time has passed.
+    /// Fails requests whose deadline has passed.
     pub(crate) fn mind_fates(&mut self, now: Now, effects: &mut Effects) {
         for (_, open) in self.peers.fates.open.extract_if(.., |_, open| open.until_us <= now.mono_us) {
             effects.reply(open.to, unheard());
@@ -140,7 +147,8 @@ impl Shard {
     }
 }
 
-/// Nobody waits for ever for an entry that no quorum takes, since most nodes are gone or have no room. It stays, and may be committed yet.
+/// Times out requests whose entries no quorum accepts, because most nodes are down or out of space. The entries stay in
+/// the log and may still commit.
 fn give_up_undecided(now: Now, Group { log, lead, committed, .. }: &mut Group, effects: &mut Effects) {
     for entry in log.undecided_mut(*committed).take_while(|entry| entry.submitted_us + UNDECIDED_US <= now.mono_us) {
         let held = lead.as_mut().and_then(|lead| lead.held.remove(&entry.index));
@@ -159,14 +167,14 @@ fn told(done: Option<Appended>, arrived_us: u64) -> Reply {
     })
 }
 
-/// It may have happened.
+/// Returns the reply for a request that may or may not have taken effect.
 pub(crate) fn unheard() -> Reply {
     Reply::Failed(Unavailable::Unheard.into())
 }
 
 /// Memory of the outcome cache when it is full, in bytes.
 pub(crate) const FATES_BYTES: usize = OUTCOMES_MAX * 192;
-/// So long a client is kept waiting. An election takes half a second.
+/// The maximum wait for an outcome. An election takes about half a second.
 const OPEN_US: u64 = 3_000_000;
-/// And so long by the node that has made the entry: disks of the others may just be slow.
+/// The maximum wait on the node that proposed the entry. It is longer because the followers' disks may just be slow.
 const UNDECIDED_US: u64 = 10_000_000;

@@ -1,11 +1,16 @@
-//! Beside the other replicas of the groups: what they say and are told, another leader's entries on their way into the log, and what
-//! becomes of promises when somebody else leads. Nothing of it happens on a node without peers.
+//! Log replication: connects the Raft replicas of a shard's groups to its log and to its peers.
+//!
+//! This module passes peer messages to the replicas, writes replicated entries and hard states to the log, sends
+//! entries together with their frames, and discards a leader's pending state when it steps down. A node without peers
+//! exchanges no messages.
 //!
 //! ```text
-//! receive  ->  hear: persist -> put into the open extent, byte for byte -> sealed with whatever else is there
-//!                    send    -> frames from memory or the log
-//!                    committed -> apply what is durable here, too
+//! message -> replica -> persist   -> copied byte for byte into the open extent -> sealed with everything else
+//!                       send      -> frames from the tail cache or the log
+//!                       committed -> apply the entries that are also durable here
 //! ```
+//!
+//! See ADR 0015.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -41,24 +46,24 @@ use crate::shard::shown::Waits;
 use crate::shard::stage::Staged;
 use crate::shard::timer::earliest;
 
-/// What goes on with the other replicas.
+/// The replication state of a shard.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    /// What has to be durable, until it has its place in the log, in order.
+    /// Persist requests from the replicas that are not yet in the open extent, in order.
     followed: VecDeque<Followed>,
-    /// Invariant: those of all frames in `followed`.
+    /// The total size of the frames in `persist_queue`.
     pub(crate) followed_bytes: u64,
-    /// What they are to be told.
+    /// Messages waiting to be sent to peers.
     outbox: VecDeque<(usize, ReplicaId, Message)>,
-    /// When the groups want to be called again, and when they were called last.
+    /// The time at which the replicas next need a tick. `last_tick_us` is the time of the previous one.
     next_wake_us: Option<u64>,
     pub(crate) woken_us: u64,
     /// The time of the last step.
     pub(crate) step_us: u64,
     pub(crate) waits: Waits,
-    /// Where each extent is that recovery may have to begin with, as the one before it says.
+    /// The positions of the extents at which recovery may have to start, each as the log end left by its predecessor.
     pub(crate) extents: VecDeque<LogEnd>,
-    /// Where the checkpoint before the last one found the log: what lies behind it is kept for replicas that are behind.
+    /// The replay position at the previous checkpoint. The log after it is retained for lagging followers.
     kept_from: LogEnd,
     pub(crate) barrier: Barrier,
     pub(crate) behind: Behind,
@@ -71,22 +76,22 @@ pub(crate) struct Peers {
     pub(crate) shortages: Shortages,
 }
 
-/// What a consensus wants to have durable that does not come of what is staged here.
+/// A persist request from a replica that does not originate from locally staged operations.
 #[derive(Debug)]
 struct Followed {
     group: usize,
-    /// Tell it back.
+    /// The request's number, which is reported back to the replica once it is durable.
     number: u64,
     promises: HardState,
     entries: VecDeque<Sent>,
 }
 
-/// An entry with the frames that it covers, proved.
+/// A replicated entry with its verified frames.
 #[derive(Debug)]
 pub(crate) struct Sent {
     head: EntryHead,
     frames: Bytes,
-    /// What they say; places count from the first of them.
+    /// The decoded operations. Their offsets are relative to the first frame.
     ops: Vec<Staged>,
 }
 
@@ -115,14 +120,14 @@ impl Peers {
         }
     }
 
-    /// Whether a group has promises that are not written yet.
+    /// Returns true if a group has a persist request that has not been written yet.
     pub(crate) fn promises(&self, group: usize) -> bool {
         self.followed.iter().any(|followed| followed.group == group)
     }
 }
 
 impl Shard {
-    /// Another replica says something to that of a group here. `frames` are those of all entries in it, in order.
+    /// Handles a peer's message to a group. `frames` holds the frames of all entries in the message, in order.
     pub(crate) fn peer_said(
         &mut self,
         now: Now,
@@ -143,7 +148,7 @@ impl Shard {
                 self.stats.peers_refused_total += 1;
                 return;
             }
-            // What it says goes on behind a log that is not here.
+            // These messages extend a log that this replica does not have yet.
             (PeerMessage::Consensus(Message { kind: MessageKind::Append | MessageKind::Behind, .. }), Some(at))
                 if self.waits_for_copy(at) =>
             {
@@ -171,23 +176,23 @@ impl Shard {
             self.stats.peers_refused_total += 1;
             return;
         }
-        // Whoever leads from now on beats sooner.
+        // If this replica just became the leader, its next heartbeat is due earlier.
         self.peers.next_wake_us = earliest(&[self.peers.next_wake_us, replica.next_wake_us()]);
         self.settle_role(now, at, effects);
         self.hear(at, &mut sent, effects);
         self.follow_up(now, [at], effects);
         if self.is_draining {
-            // Somebody may have all entries just now.
+            // A follower may have just caught up, and can now take over.
             self.hand_over(at, effects);
         }
     }
 
-    /// Whether a group is being copied, or is here in part until its turn comes.
+    /// Returns true if a group is installing a snapshot, or is incomplete and waiting to install one.
     fn waits_for_copy(&self, at: usize) -> bool {
         self.peers.copies.is_of(at) || self.state.groups[at].is_partial
     }
 
-    /// Time has passed for those groups that count it.
+    /// Ticks the Raft replicas and polls replication timeouts, if due.
     pub(crate) fn wake_replicas(&mut self, now: Now, effects: &mut Effects) {
         if self.config.voters.is_sole() || self.next_wake_us().is_some_and(|at_us| now.mono_us < at_us) {
             return;
@@ -210,7 +215,8 @@ impl Shard {
         }
     }
 
-    /// When [`Shard::wake_replicas`] has something to do. What others are asked for, and may not have heard, is asked again soon.
+    /// Returns when [`Shard::tick_replicas`] is next due. Ticks are more frequent while a request to a peer may need a
+    /// retry.
     pub(crate) fn next_wake_us(&self) -> Option<u64> {
         let Peers { copies, handover, borrows, fates, .. } = &self.peers;
         let is_waiting = !borrows.is_empty() || fates.are_open();
@@ -228,14 +234,15 @@ impl Shard {
         self.write_followed(now, effects);
     }
 
-    /// Takes down what a consensus wants. Entries to persist are among those that have just been sent.
+    /// Handles all pending outputs of a group's replica. `received` holds the entries of the message just delivered,
+    /// which include any entries to persist.
     pub(crate) fn hear(&mut self, at: usize, sent: &mut Vec<Sent>, effects: &mut Effects) {
         while let Some(output) = self.state.groups[at].replica.poll() {
             match output {
                 Output::Persist(Persist { number, entries, hard_state }) => {
                     let take = |head: EntryHead| {
                         let found = sent.iter().position(|sent| sent.head == head).map(|at| sent.swap_remove(at));
-                        assert!(found.is_some() || head.descriptor.is_none(), "frames come with their entry");
+                        assert!(found.is_some() || head.descriptor.is_none(), "an entry must arrive with its frames");
                         found.unwrap_or_else(|| Sent { head, frames: Bytes::new(), ops: Vec::new() })
                     };
                     let entries: VecDeque<Sent> = entries.into_iter().map(take).collect();
@@ -253,8 +260,10 @@ impl Shard {
         }
     }
 
-    /// Another leader's entry takes the place of the one with this index: that and all behind it is not here. At once, since it may be
-    /// committed before it has its place in the log here. Whoever waits for one of them hears when it is certain what became of it.
+    /// Truncates a group's log at `index` because a new leader's entry conflicts with it.
+    ///
+    /// This must happen immediately, since the new entry may be committed before it is written here. Requests that wait
+    /// for a truncated entry get their reply once its outcome is certain.
     pub(crate) fn forget_from(&mut self, at: usize, index: u64) {
         for waiting in self.peers.followed.iter_mut().filter(|waiting| waiting.group == at) {
             let stays = waiting.entries.partition_point(|sent| sent.head.index < index);
@@ -268,7 +277,7 @@ impl Shard {
         }
     }
 
-    /// Puts what has to be durable into the open extent, as far as there is room.
+    /// Writes queued persist requests to the open extent, as far as space allows.
     pub(crate) fn write_followed(&mut self, now: Now, effects: &mut Effects) {
         while let Some(mut next) = self.peers.followed.pop_front() {
             if !self.put_followed(now, &mut next, effects) {
@@ -281,7 +290,8 @@ impl Shard {
     fn put_followed(&mut self, now: Now, next: &mut Followed, effects: &mut Effects) -> bool {
         let at = next.group;
         if self.waits_for_copy(at) {
-            // Entries that were to take the place of dead ones may have been given up unwritten.
+            // Do not advance the commit index: the entries meant to replace overwritten ones may have been discarded
+            // unwritten.
             next.promises.commit = self.state.groups[at].written.commit;
         }
         if planted!(self.state.groups[at].must_write(next.promises), PromiseUnwritten => false) {
@@ -294,7 +304,7 @@ impl Shard {
             self.state.groups[at].written = next.promises;
         }
         while let Some(sent) = next.entries.front() {
-            // An extent has room for all that a group can have in another one, and for its entry.
+            // Any extent fits the frames that a group can have in another node's extent, plus the entry.
             if !self.make_room_for_another(
                 now,
                 sent.frames.len().saturating_sub(FRAME_HEADER_BYTES).max(ENTRY_BYTES),
@@ -302,7 +312,7 @@ impl Shard {
             ) {
                 return false;
             }
-            let sent = next.entries.pop_front().expect("just seen");
+            let sent = next.entries.pop_front().expect("the queue has a first entry");
             self.peers.followed_bytes -= sent.frames.len() as u64;
             self.put_entry(now, at, sent);
         }
@@ -314,13 +324,13 @@ impl Shard {
         true
     }
 
-    /// Puts another leader's entry into the open extent, with its frames byte for byte before it.
+    /// Copies a replicated entry's frames into the open extent byte for byte, followed by the entry itself.
     fn put_entry(&mut self, now: Now, at: usize, sent: Sent) {
         let Sent { head: EntryHead { term, index, descriptor }, frames, mut ops } = sent;
         let mut spans = Spans::default();
         if !frames.is_empty() {
             let offset = self.writer.open().put_frames(&frames);
-            spans.add(offset, u32::try_from(frames.len()).expect("an extent is a few MiB"));
+            spans.add(offset, u32::try_from(frames.len()).expect("an extent is at most a few MiB"));
             for op in &mut ops {
                 if let Staged::Batch(op, ..) = op {
                     op.offset += offset;
@@ -336,12 +346,13 @@ impl Shard {
         self.stage.must_seal = true;
     }
 
-    /// Who leads a group may have changed: what the leader before had promised is taken back.
+    /// Handles a possible leader change. If this node has stepped down, discards its pending state and redirects the
+    /// waiting requests.
     pub(crate) fn settle_role(&mut self, now: Now, at: usize, effects: &mut Effects) {
         let was_led = self.state.groups[at].lead.is_some();
         let lost = self.state.groups[at].settle_role(now.mono_us);
         if !was_led && self.state.groups[at].lead.is_some() {
-            // Whoever led before may have left something to store, and nobody writes any more.
+            // The previous leader may have left data to upload, and no further write may come to trigger that.
             self.tier.look();
         }
         let group = &mut self.state.groups[at];
@@ -364,7 +375,8 @@ impl Shard {
         staged.into_iter().filter_map(Staged::asker).for_each(|to| effects.reply(to, not_leading()));
     }
 
-    /// Whether a request is for a group that another node leads; then it is answered so.
+    /// Redirects a request if this node does not lead its group, and otherwise registers it for ReadIndex. Returns true
+    /// if the request was redirected, or was queued behind early acknowledgements.
     pub(crate) fn turns_away(&mut self, request: &Request, effects: &mut Effects) -> bool {
         if self.config.voters.is_sole() {
             return false;
@@ -374,7 +386,7 @@ impl Shard {
         let append = if let Op::Append(append) = &request.op { Some(append) } else { None };
         let (session, origin) =
             (append.and_then(|append| append.session), append.and_then(|append| append.origin.as_deref()));
-        // What was sent to the leader of another term was given up since, or will be.
+        // The sender of an append addressed to another term treats it as failed, or soon will.
         let is_meant = origin.is_none_or(|origin| origin.term == group.replica.term());
         if let Some(lead) = group.lead.as_mut().filter(|_| planted!(is_meant, OtherTermTaken => true)) {
             lead.sessions.extend(session);
@@ -384,19 +396,19 @@ impl Shard {
             self.peers.barrier.came(at, request.reply_to);
             return lead.told.keeps(request, group.applied_index);
         }
-        // What follows in the session must not be done either, though this node lead again by then.
+        // Later appends of the session must fail too, even if this node is the leader again by then.
         self.poisoned.extend(session.filter(|_| !Mutation::SessionOutlivesLeader.is_on()));
         effects.reply(request.reply_to, not_leading());
         true
     }
 
-    /// Says which entry of a group is the last that is applied here.
+    /// Replies with a group's local applied index.
     pub(crate) fn applied_index(&self, to: ReplyTo, group: GroupId, effects: &mut Effects) {
         let at = self.state.group(group);
         effects.reply(to, at.map_or_else(not_leading, |at| Reply::Applied(self.state.groups[at].applied_index)));
     }
 
-    /// Answers once this entry is applied here.
+    /// Replies once the given entry is applied locally.
     pub(crate) fn await_applied(
         &mut self,
         now: Now,
@@ -413,7 +425,7 @@ impl Shard {
         }
     }
 
-    /// A session is over.
+    /// Forgets a session that has ended.
     pub(crate) fn forget_session(&mut self, session: SessionId) {
         if !self.config.voters.is_sole() {
             self.state.groups.iter_mut().flat_map(|group| &mut group.lead).for_each(|lead| {
@@ -422,7 +434,7 @@ impl Shard {
         }
     }
 
-    /// Sends what other replicas are to be told, with the frames that belong to it.
+    /// Sends the queued peer messages with their frames.
     pub(crate) fn send_peers(&mut self, now: Now, effects: &mut Effects) {
         if self.peers.outbox.is_empty() && self.peers.behind.is_empty() {
             return;
@@ -448,7 +460,8 @@ impl Shard {
         }
     }
 
-    /// Returns the last entry that the other replica knows of then; none when nothing can be sent now.
+    /// Sends a message with as many entries as are available. Returns the index of the last entry covered, or `None` if
+    /// nothing can be sent now.
     fn send_peer(&mut self, to: ReplicaId, group: usize, mut message: Message, effects: &mut Effects) -> Option<u64> {
         let (frames, count, stopped) = self.frames_of(to, group, &message.entries);
         let rest = message.entries.split_off(count);
@@ -475,7 +488,7 @@ impl Shard {
         Some(last.0)
     }
 
-    /// The frames of the first of these entries, how many those are, and why it is not all.
+    /// Collects the frames of a prefix of `entries`. Also returns the length of the prefix and the reason why it ended.
     fn frames_of(&self, to: ReplicaId, group: usize, entries: &[EntryHead]) -> (Vec<Bytes>, usize, Stopped) {
         let (mut frames, mut bytes_left) = (Vec::new(), MESSAGE_BYTES_MAX);
         for (count, head) in entries.iter().enumerate() {
@@ -493,7 +506,7 @@ impl Shard {
         (frames, entries.len(), Stopped::Full)
     }
 
-    /// From the cache, or from the log that was read for that replica.
+    /// Returns an entry's frames from the tail cache, or from the log ranges read for this follower.
     fn frames_of_entry(
         &self,
         to: ReplicaId,
@@ -515,23 +528,24 @@ impl Shard {
             return Err(if is_there { Stopped::Cold(lsn, end) } else { Stopped::Gone });
         }
         let frames = own(pieces)?;
-        // What is damaged here would be refused there for ever: it has to be copied.
+        // The follower would reject corrupt frames forever, so it needs a snapshot instead.
         let is_whole = match &frames[..] {
             [one] => prove_from(one, 0).is_ok(),
-            // A frame may lie in two pieces.
+            // A frame may span two ranges.
             several => prove_from(&several.concat(), 0).is_ok(),
         };
         if is_whole { Ok(frames) } else { Err(Stopped::Gone) }
     }
 
-    /// Has this part of the log read for another replica.
+    /// Starts reading this part of the log for a lagging follower.
     fn fetch_frames(&mut self, to: ReplicaId, from: Lsn, end: Lsn, effects: &mut Effects) {
-        // What is written meanwhile must not be taken for what was there.
+        // Read only the applied log. Bytes beyond it may change while the read is in flight.
         let written = self.applied_end;
         let piece_end = |at: Lsn| {
             let left = self.geometry.segment_bytes - self.geometry.offset(at);
             let is_there = self.space.has(self.geometry.segment(at));
-            // A piece ends with a large entry: else each of them would lie in two, and be copied to be proved.
+            // End the range with a large entry. Otherwise every large entry would span two ranges and need copying for
+            // verification.
             let needed = end.0.saturating_sub(at.0);
             let bytes = if needed > PIECE_BYTES / 2 { needed } else { PIECE_BYTES };
             if is_there { at.plus(left.min(bytes)).min(written) } else { at }
@@ -540,13 +554,13 @@ impl Shard {
             self.last_read += 1;
             let id = LogReadId(self.last_read);
             let (segment, offset) = (self.geometry.segment(base), self.geometry.offset(base));
-            let len = u32::try_from(end.0 - base.0).expect("a piece is small");
+            let len = u32::try_from(end.0 - base.0).expect("a range fits in u32");
             self.reads.insert(id, Waiting::Peer(to, base));
             effects.push(Effect::ReadLog { id, segment, offset, len });
         }
     }
 
-    /// All entries before this place are applied, or never will be.
+    /// Returns the LSN before which every entry is applied or never will be.
     pub(crate) fn applied_to(&self) -> Lsn {
         if planted!(self.config.voters.is_sole(), TableBeforeApplied => true) {
             return self.applied_end;
@@ -555,7 +569,8 @@ impl Shard {
         waiting.min().map_or(self.applied_end, |lsn| lsn.min(self.applied_end))
     }
 
-    /// Where recovery has to begin so that it sees all that is not applied yet, and some more for replicas that are behind.
+    /// Returns the replay start for a new checkpoint. Replay covers all unapplied entries, and some more for lagging
+    /// followers.
     pub(crate) fn replay_place(&mut self) -> LogEnd {
         let now = self.writer.replay_from();
         if self.config.voters.is_sole() {
@@ -569,17 +584,18 @@ impl Shard {
         while self.peers.extents.front().is_some_and(|extent| extent.end < from) {
             self.peers.extents.pop_front();
         }
-        // All that is in flight lies behind the extents that are durable.
+        // All extents in flight come after the durable ones.
         self.peers.extents.front().copied().unwrap_or(now)
     }
 
-    /// Whether recovery would begin in a later segment with the next checkpoint, though nothing was written since the last one.
+    /// Returns true if a new checkpoint would start replay in a later segment, even if nothing was written since the
+    /// last one.
     pub(crate) fn can_replay_less(&self) -> bool {
         let from = if self.config.voters.is_sole() { self.writer.replay_from().end } else { self.replayed_from() };
         self.geometry.segment(from) > self.geometry.segment(self.checkpoint.in_force())
     }
 
-    /// From where on the log is needed by entries that are not applied yet, or by replicas that are behind.
+    /// Returns the oldest LSN that unapplied entries or lagging followers need.
     fn replayed_from(&self) -> Lsn {
         let oldest = self.state.groups.iter().filter_map(|group| group.log.first_lsn()).min().unwrap_or(UNPLACED);
         let mut from = oldest.min(self.peers.kept_from.end);
@@ -591,17 +607,17 @@ impl Shard {
     }
 }
 
-/// Why no more entries are sent with a message.
+/// The reason why no more entries are added to a message.
 enum Stopped {
-    /// It is enough.
+    /// The message is full or has all its entries.
     Full,
-    /// This part of the log has to be read first.
+    /// This part of the log must be read first.
     Cold(Lsn, Lsn),
-    /// Nobody knows any more where it is, or not yet: it is asked for again.
+    /// The entry's frames are unavailable, because its location is no longer or not yet known. Raft requests it again.
     Gone,
 }
 
-/// The entries of a message, each with its frames; `None` when those are not what the entries say.
+/// Splits a message into its entries with their frames. Returns `None` if the frames do not match the entries.
 fn sent_entries(group: GroupId, message: &Message, mut frames: Bytes) -> Option<Vec<Sent>> {
     let mut sent = Vec::with_capacity(message.entries.len());
     for head in &message.entries {
@@ -616,7 +632,7 @@ fn sent_entries(group: GroupId, message: &Message, mut frames: Bytes) -> Option<
     frames.is_empty().then_some(sent)
 }
 
-/// What these frames say, if every byte of them is what the descriptor covers.
+/// Decodes frames into operations. Returns `None` unless the frames match the descriptor exactly.
 fn prove(group: GroupId, descriptor: Descriptor, frames: &[u8]) -> Option<Vec<Staged>> {
     let (frames, crc) = prove_from(frames, 0).ok()?;
     let is_covered = frames.len() == descriptor.frames_count as usize && crc == descriptor.frames_crc;
@@ -624,17 +640,17 @@ fn prove(group: GroupId, descriptor: Descriptor, frames: &[u8]) -> Option<Vec<St
     frames.iter().map(op).collect::<Option<_>>().filter(|_| is_covered)
 }
 
-/// It was not done, and another replica may do it.
+/// Returns the reply for a request that did not take effect and can be retried at another replica.
 pub(crate) fn not_leading() -> Reply {
     Reply::Failed(Unavailable::NotLeading.into())
 }
 
-/// Who waits for longer until an entry is applied here has given up.
+/// The maximum time that a request waits for an entry to be applied locally.
 const AWAITED_US: u64 = 3_000_000;
-/// How long a question to another node may stay without an answer.
+/// The tick interval while requests to peers are outstanding.
 const ASK_AGAIN_US: u64 = 25_000;
-/// Frames that travel together, beyond those of one entry.
+/// The maximum frame bytes in a message. A single entry may exceed this.
 const MESSAGE_BYTES_MAX: u32 = 4 << 20;
-/// Log that is read at once for a replica that is behind, but for large entries.
+/// The size of a log read for a lagging follower, except for large entries.
 const PIECE_BYTES: u64 = 1 << 20;
 const _: () = assert!(PIECE_BYTES.is_multiple_of(BLOCK_BYTES as u64));

@@ -1,4 +1,5 @@
-//! Two of three replicas, as they talk to each other; the third is never there. `sim/src/cluster.rs` has them die, and all three.
+//! Replication tests with two of three replicas; the third is always down. The cluster simulator covers crashes and all
+//! three nodes.
 
 use model::placement::Placement;
 use model::stored::StoredRecords;
@@ -21,7 +22,7 @@ impl Pair {
         Self::of_each([config, config], &[])
     }
 
-    /// The leader's log is twice as large.
+    /// Returns a pair whose leader has a log twice as large as the follower's.
     fn unequal(learners: &[u64]) -> Self {
         Self::of_each([&ShardConfig { segments_max: 16, ..config() }, &config()], learners)
     }
@@ -36,7 +37,7 @@ impl Pair {
         while !pair.0.iter().any(|rig| rig.shard.replicas().all(|replica| replica.serves)) {
             pair.0[0].pass(25);
             pair.talk();
-            assert!(pair.0[0].now.mono_us < 10_000_000, "somebody leads by now");
+            assert!(pair.0[0].now.mono_us < 10_000_000, "no leader was elected in time");
         }
         let config = model::config::BasinConfig::default();
         let token = pair.0[0].send(Op::CreateBasin { basin: basin(), config, request_key: None });
@@ -45,7 +46,7 @@ impl Pair {
         pair
     }
 
-    /// Carries what each has to say to the other, until both are silent.
+    /// Delivers messages between the two nodes until none are left.
     fn talk(&mut self) {
         loop {
             self.0.iter_mut().for_each(Rig::settle);
@@ -64,7 +65,7 @@ impl Pair {
 }
 
 impl Pair {
-    /// Does what a client asks of the leader, if that comes to an end.
+    /// Sends a request to the leader and returns its reply, if there is one yet.
     fn ask(&mut self, op: Op) -> Option<Reply> {
         let token = self.0[0].send(op);
         self.talk();
@@ -85,7 +86,7 @@ impl Pair {
         }))
     }
 
-    /// The first byte of each record below `end`.
+    /// Returns the first byte of each record below `end`.
     fn read_to(&mut self, end: u64) -> Vec<u8> {
         let (mut next, mut found) = (0, Vec::new());
         while next < end {
@@ -94,12 +95,12 @@ impl Pair {
             assert!(reply.next_seq_num > next);
             next = reply.next_seq_num;
             let runs = reply.batches.iter().flat_map(|batch| &batch.runs);
-            found.extend(runs.flat_map(|run| StoredRecords::new(run)).map(|record| record.expect("whole").body[0]));
+            found.extend(runs.flat_map(|run| StoredRecords::new(run)).map(|record| record.expect("the record is intact").body[0]));
         }
         found
     }
 
-    /// Appends until that is not acknowledged; returns what is said instead.
+    /// Appends until an append is not acknowledged, and returns that append's reply.
     fn fill(&mut self) -> Option<Reply> {
         let body = vec![7; 900_000];
         let mut replies = std::iter::repeat_with(|| self.ask(Op::Append(append_op("s", batch(&[&body])))));
@@ -119,14 +120,14 @@ impl Pair {
     }
 }
 
-/// What a replica has told the other, of this kind.
+/// Returns the first message of this kind that a replica has sent to the other.
 fn said(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     let said = rig.to_peers.iter().filter(|(to, ..)| to.0 < 3);
     let mut said = said.filter_map(|(_, group, message, frames)| match message {
         PeerMessage::Consensus(message) if message.kind == kind => Some((*group, message.clone(), frames.clone())),
         PeerMessage::Consensus(_) | PeerMessage::Copy(_) | PeerMessage::Health(_) => None,
     });
-    said.next().expect("it was said")
+    said.next().expect("a message of this kind was sent")
 }
 
 fn passes_probe(rig: &mut Rig) -> bool {
@@ -176,13 +177,13 @@ fn a_group_moves_only_to_a_node_that_is_there_or_stays() {
         let token = leader.send(Op::Lead(LeadOrder::Move(GroupId(0), ReplicaId(to))));
         leader.replies.remove(&token)
     };
-    assert!(matches!(answer(1), Some(Reply::Done)), "it leads it already, and keeps it");
-    assert!(matches!(answer(3), Some(Reply::Failed(_))), "nobody has heard of that one");
+    assert!(matches!(answer(1), Some(Reply::Done)), "the node already leads the group and keeps it");
+    assert!(matches!(answer(3), Some(Reply::Failed(_))), "node 3 is unreachable");
     assert!(matches!(answer(2), Some(Reply::Done)));
-    assert!(matches!(answer(1), Some(Reply::Failed(_))), "it is about to go: nobody is told that it stays");
+    assert!(matches!(answer(1), Some(Reply::Failed(_))), "a move back is rejected while a transfer is in progress");
 }
 
-/// An append is acknowledged since both others have it. The leader's own write does not end.
+/// Gets an append acknowledged by both followers while the leader's own write stays in flight.
 fn append_on_others(leader: &mut Rig) {
     leader.to_peers.clear();
     let token = leader.send(Op::Append(append_op("s", batch(&[b"0"]))));
@@ -221,7 +222,7 @@ fn a_leader_whose_disk_stands_still_acknowledges_many_appends_that_the_others_ha
     let writes_count = leader.writes.len();
     leader.send(append());
     leader.step(Event::BurstEnd);
-    assert_eq!(leader.writes.len(), writes_count, "the device takes no more");
+    assert_eq!(leader.writes.len(), writes_count, "the limit of writes in flight is reached");
 }
 
 #[test]
@@ -250,7 +251,7 @@ fn a_crash_forgets_no_copied_record_that_a_table_has() {
     while third.disk.list.is_none() {
         tell(leader, &mut third);
         tell(&mut third, leader);
-        assert!(third.now.mono_us < 60_000_000, "it has a table by now");
+        assert!(third.now.mono_us < 60_000_000, "no table was written in time");
     }
     assert!(third.shard.peers.copies.is_under_way());
     let in_table: u64 = third.shard.tables.tallies().map(|(_, rows_count)| rows_count).sum();
@@ -263,14 +264,14 @@ fn a_crash_forgets_no_copied_record_that_a_table_has() {
 fn who_waits_at_a_leader_that_is_cut_off_is_sent_on() {
     let mut pair = Pair::new();
     assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[b"0"])))), Some(Reply::Appended(_))));
-    let Some(Reply::Read(read)) = pair.read(0) else { panic!("it leads") };
+    let Some(Reply::Read(read)) = pair.read(0) else { panic!("the leader serves reads") };
     let target = Target { incarnation: Some(read.stream), ..target("s") };
     let follow = Follow { target, from_seq_num: 1, limits: ReadLimits::default() };
     let waits = pair.0[0].send(Op::Follow(follow));
     pair.pass(20);
     let leader = &mut pair.0[0];
-    assert!(!leader.replies.contains_key(&waits), "there is nothing yet");
-    // Nobody else is heard of.
+    assert!(!leader.replies.contains_key(&waits), "there are no new records yet");
+    // The leader receives no messages from its peers.
     leader.pass(3_000);
     let reply = leader.replies.remove(&waits);
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))), "{reply:?}");
@@ -354,7 +355,7 @@ fn a_full_replica_takes_the_deletion_when_the_one_with_room_is_lost() {
     let under_way = [(); 2].map(|()| pair.0[0].send(append()));
     pair.pass(30);
     assert!(under_way.iter().all(|token| matches!(pair.0[0].replies.get(token), Some(Reply::Appended(_)))));
-    assert!(matches!(pair.ask(append()), Some(Reply::Failed(_))), "the rest is for what makes room");
+    assert!(matches!(pair.ask(append()), Some(Reply::Failed(_))), "the remaining space is reserved for trims and deletions");
     assert!(matches!(pair.ask(Op::DeleteStream { target: target("s") }), Some(Reply::Done)));
     pair.pass(100);
     assert!(matches!(pair.ask(Op::Append(append_op("t", batch(&[&body])))), Some(Reply::Appended(_))));
@@ -371,14 +372,14 @@ fn a_replica_without_room_hears_of_the_deletion_that_makes_some() {
     assert!(pair.has_caught_up() && !pair.0[1].shard.is_full(), "{}", pair.0[1].shard.doing());
 }
 
-/// A start would take whatever the log has below it for committed, also what a deposed leader wrote.
+/// Recovery would treat all entries below that commit index as committed, including those of a deposed leader.
 #[test]
 fn the_log_promises_nothing_of_a_copy_that_is_not_in_force() {
     let mut pair = Pair::unequal(&[2, 3]);
     pair.pass(5);
-    let at = pair.0[0].shard.state.group(target("s").group).expect("one shard has all");
+    let at = pair.0[0].shard.state.group(target("s").group).expect("the shard has all groups");
     let before = pair.0[1].shard.state.groups[at].applied_index;
-    pair.0[0].append("s", &[b"unheard of"]);
+    pair.0[0].append("s", &[b"never replicated"]);
     pair.0[0].to_peers.clear();
     let group = &mut pair.0[0].shard.state.groups[at];
     group.replica.has_lost(group.applied_index, ReplicaId(2));
@@ -386,7 +387,7 @@ fn the_log_promises_nothing_of_a_copy_that_is_not_in_force() {
     pair.pass(20);
     let Pair([_, mut copier]) = pair;
     assert!(copier.shard.peers.copies.is_complete(at));
-    // As before each list of tables.
+    // The shard does this before it writes each table list.
     (copier.shard.stage.tells_applied, copier.shard.stage.must_seal) = (true, true);
     copier.settle();
     let (again, _) = Shard::recover(copier.shard.config.clone(), &copier.disk).expect("intact");
@@ -400,15 +401,15 @@ fn nobody_waits_for_ever_for_a_quorum_that_is_gone() {
     let waits = leader.send(Op::Append(append_op("s", batch(&[b"0"]))));
     leader.settle();
     leader.pass(5_000);
-    assert!(leader.replies.is_empty(), "the others may come back");
+    assert!(leader.replies.is_empty(), "the followers may still return");
     leader.pass(7_000);
     let reply = leader.replies.remove(&waits);
     assert!(matches!(reply, Some(Reply::Failed(Failure::Unavailable(Unavailable::Unheard)))), "{reply:?}");
-    // So only it has the entry, and wins.
+    // Only the old leader has the entry, so it wins the election.
     leader.to_peers.clear();
     pair.pass(20);
     assert_eq!(pair.read_to(1), b"0");
-    assert!(pair.0[0].replies.is_empty(), "nobody is answered twice");
+    assert!(pair.0[0].replies.is_empty(), "no request gets two replies");
 }
 
 #[test]
@@ -421,10 +422,10 @@ fn an_object_that_is_in_no_list_goes_only_by_who_still_leads() {
         pair.pass(1);
     }
     pair.0[0].pass(200);
-    assert!(pair.0[0].disk.tier.has(GroupId(1), stray), "nobody has said that this node leads");
+    assert!(pair.0[0].disk.tier.has(GroupId(1), stray), "no quorum has confirmed this node's leadership");
     while pair.0[0].disk.tier.has(GroupId(1), stray) {
         pair.pass(1);
-        assert!(pair.0[0].now.mono_us < 60_000_000, "it is found by now");
+        assert!(pair.0[0].now.mono_us < 60_000_000, "the orphan was not deleted in time");
     }
 }
 
@@ -460,25 +461,25 @@ fn what_is_damaged_is_not_lost_while_one_who_may_have_it_is_silent() {
         assert!(matches!(pair.ask(Op::Append(append_op("s", batch(&[&body])))), Some(Reply::Appended(_))), "{n}");
     }
     let flip = |rig: &mut Rig, (segment, at): (SegmentNo, usize)| {
-        rig.disk.segments.get_mut(&segment).expect("it is there")[at] ^= 1;
+        rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
     };
     let places = [0, 1].map(|at| find_body(&pair.0[at].disk, &[3; 16]));
     pair.0.iter_mut().zip(places).for_each(|(rig, place)| flip(rig, place));
     pair.0[0].tier_is_away = false;
-    // The log is short, the second has it damaged as well, and the third is never there.
+    // The log is low on space, the record is corrupt on the second node too, and the third node is down.
     pair.pass(300);
     let stats = pair.0[0].shard.stats();
     assert!((stats.tier_lost_rows_total, stats.mended_rows_total) == (0, 0), "{}", pair.0[0].shard.doing());
     assert!(stats.tier_waiting_bytes > 0);
     flip(&mut pair.0[1], places[1]);
     pair.pass(300);
-    // Whoever leads by now: it is in the tier.
+    // The record is now in the tier, whichever node leads.
     let stats = pair.0.each_ref().map(|rig| rig.shard.stats());
     assert_eq!((stats[0].tier_lost_rows_total + stats[1].tier_lost_rows_total, stats[0].tier_waiting_bytes), (0, 0));
     let group = target("s").group;
     let is_stored = |rig: &Rig| {
-        let chunks = rig.disk.tier.chunks_of(group).expect("whole");
-        let mut frames = chunks.iter().map(|(chunk, _)| rig.disk.tier.frames_of((group, chunk)).expect("whole"));
+        let chunks = rig.disk.tier.chunks_of(group).expect("the chunks are intact");
+        let mut frames = chunks.iter().map(|(chunk, _)| rig.disk.tier.frames_of((group, chunk)).expect("the chunk is intact"));
         frames.any(|frames| frames.windows(16).any(|part| part == [3; 16]))
     };
     assert!(pair.0.iter().any(is_stored));
@@ -495,7 +496,7 @@ fn an_append_is_acknowledged_once_another_disk_has_it() {
     follower.to_peers.clear();
     let message = PeerMessage::Consensus(message);
     follower.step(Event::Peer { from: ReplicaId(1), group, message, frames: frames.into() });
-    assert!(follower.to_peers.is_empty(), "it is not durable there");
+    assert!(follower.to_peers.is_empty(), "the entry is not durable on the follower yet");
     follower.settle();
     let (group, message, frames) = said(follower, MessageKind::Appended);
     let message = PeerMessage::Consensus(message);
@@ -503,7 +504,7 @@ fn an_append_is_acknowledged_once_another_disk_has_it() {
     assert!(matches!(leader.replies.remove(&token), Some(Reply::Appended(_))));
 }
 
-/// The second append to a stream is on two other disks, and on its way to the leader's own.
+/// Returns a pair in which a stream's second append is durable on both followers but still in flight on the leader.
 fn on_other_disks(config: &ShardConfig) -> (Pair, u64) {
     let mut pair = Pair::of(config);
     let first = pair.0[0].send(Op::Append(append_op("s", batch(&[b"one"]))));
@@ -523,7 +524,7 @@ fn on_other_disks(config: &ShardConfig) -> (Pair, u64) {
         let message = PeerMessage::Consensus(message.clone());
         leader.step(Event::Peer { from, group, message, frames: bytes::Bytes::new() });
     }
-    assert_eq!(leader.writes.len(), 1, "its own disk is not done");
+    assert_eq!(leader.writes.len(), 1, "the leader's write is still in flight");
     (pair, second)
 }
 
@@ -546,8 +547,8 @@ fn an_append_to_a_standard_stream_waits_for_the_tier_though_other_disks_have_it(
     assert!(matches!(pair.0[0].replies.remove(&second), Some(Reply::Appended(_))));
 }
 
-/// How many groups one copies that was away while `count` large records were appended and trimmed. `lost`: a segment that the leader's disk cannot read
-/// any more.
+/// Returns the number of snapshots that a replica installs after missing `count` large appends and their trims. `lost`
+/// is a segment that the leader can no longer read.
 fn copied_after(count: u64, lost: Option<SegmentNo>) -> u64 {
     let rig = |me| {
         let (all, learners) = ([1, 2].map(ReplicaId).to_vec(), vec![ReplicaId(2)]);
@@ -568,7 +569,7 @@ fn copied_after(count: u64, lost: Option<SegmentNo>) -> u64 {
         let appended = pair.0[0].ask(Op::Append(append_op("s", batch(&[&large]))));
         assert!(matches!(appended, Reply::Appended(appended) if appended.end.seq_num == 2 * number - 1), "{number}");
         pair.0[0].ask(Op::Append(append_op("s", command("trim", &(2 * number - 1).to_be_bytes()))));
-        // Nobody hears of it.
+        // Drop the messages to the follower.
         pair.0[0].to_peers.clear();
         pair.0[0].pass(100);
     }
@@ -581,7 +582,7 @@ fn copied_after(count: u64, lost: Option<SegmentNo>) -> u64 {
     pair.0[1].shard.stats.groups_copied_total
 }
 
-/// It needs what is in no segment any more, though the heads of those entries are still known.
+/// The needed entries are in no segment any more, although their headers are still retained.
 #[test]
 fn a_replica_copies_the_group_when_the_log_has_gone_round_meanwhile() {
     assert!(copied_after(150, None) > 0);
@@ -589,11 +590,11 @@ fn a_replica_copies_the_group_when_the_log_has_gone_round_meanwhile() {
 
 #[test]
 fn a_replica_copies_the_group_when_the_leader_cannot_read_its_log_any_more() {
-    assert_eq!(copied_after(20, None), 0, "it is sent all entries");
+    assert_eq!(copied_after(20, None), 0, "the replica catches up from the log");
     assert!(copied_after(20, Some(SegmentNo(2))) > 0);
 }
 
-/// Whatever is damaged: bytes of a record, all of an extent, or the file.
+/// Covers corruption of a record's bytes, of a whole extent, and of the whole file.
 #[test]
 fn records_that_are_damaged_here_come_from_another_replica() {
     let mut pair = Pair::new();
@@ -603,34 +604,34 @@ fn records_that_are_damaged_here_come_from_another_replica() {
         assert!(matches!(appended, Some(Reply::Appended(_))));
     }
     let file = pair.0[0].disk.segments[&SegmentNo(1)].clone();
-    let second = file.windows(1000).position(|bytes| bytes == &body(1)[..1000]).expect("it is there");
+    let second = file.windows(1000).position(|bytes| bytes == &body(1)[..1000]).expect("the record is in the segment");
     for damaged in [second..second + 1, second - 5000..second + 5000, 0..file.len()] {
-        pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("it is there")[damaged]
+        pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists")[damaged]
             .iter_mut()
             .for_each(|byte| *byte = 99);
         let expected: Vec<_> = (0..8).flat_map(|number| [number, b's']).collect();
         assert_eq!(pair.read_to(16), expected);
         assert!(std::mem::take(&mut pair.0[0].shard.stats.borrowed_reads_total) > 0);
     }
-    // Nobody else has them now.
-    pair.0[1].disk.segments.get_mut(&SegmentNo(1)).expect("it is there").fill(99);
-    assert!(pair.read(2).is_none(), "the third may have them");
+    // Now the follower's copy is corrupt too.
+    pair.0[1].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists").fill(99);
+    assert!(pair.read(2).is_none(), "the third replica may have the records");
     pair.pass(20);
     let replies: Vec<_> = pair.0[0].replies.values().collect();
     assert!(matches!(replies[..], [Reply::Failed(Failure::Corrupt(_))]), "{replies:?}");
 }
 
-/// What is damaged in a segment that was left is written again, and the segment comes free.
+/// Corrupt records in a closed segment are rewritten, and the segment becomes free.
 #[test]
 fn damaged_records_are_written_again_as_another_replica_has_them() {
     let mut pair = Pair::new();
-    // It stays where it is.
+    // Pin the leadership to the first node.
     pair.0[0].ask(Op::Lead(LeadOrder::Move(target("s").group, ReplicaId(1))));
     for number in 0..40 {
         let appended = pair.ask(Op::Append(append_op("s", batch(&[&vec![number; 300 << 10]]))));
         assert!(matches!(appended, Some(Reply::Appended(_))));
     }
-    let damaged = pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("it is there");
+    let damaged = pair.0[0].disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists");
     damaged[1 << 20..3 << 20].fill(99);
     let expected: Vec<u8> = (0..40).collect();
     assert_eq!(pair.read_to(40), expected);
@@ -643,10 +644,10 @@ fn damaged_records_are_written_again_as_another_replica_has_them() {
         stats.mended_rows_total,
         pair.0[0].shard.cleaner.doing()
     );
-    assert!(stats.moved_bytes_total < 9 << 20, "once is enough: {}", stats.moved_bytes_total);
+    assert!(stats.moved_bytes_total < 9 << 20, "records are relocated only once: {}", stats.moved_bytes_total);
     pair.0[0].shard.stats.borrowed_reads_total = 0;
     assert_eq!(pair.read_to(40), expected);
-    assert_eq!(pair.0[0].shard.stats.borrowed_reads_total, 0, "all are here again");
+    assert_eq!(pair.0[0].shard.stats.borrowed_reads_total, 0, "all records are readable locally again");
 }
 
 #[test]
@@ -686,7 +687,7 @@ fn frames_that_are_not_what_their_entry_covers_are_refused() {
         assert_eq!(follower.shard.stats().peers_refused_total, refused);
     }
     pair.talk();
-    assert!(matches!(pair.0[0].replies.remove(&token), Some(Reply::Appended(_))), "the right ones are taken");
+    assert!(matches!(pair.0[0].replies.remove(&token), Some(Reply::Appended(_))), "the valid frames are accepted");
 }
 
 #[test]
@@ -705,8 +706,8 @@ fn who_was_alone_and_is_one_of_three_knows_all_that_its_tables_presuppose() {
     }
     assert!(rig.disk.list.is_some() && before.iter().any(|index| *index > 50), "a segment has its table: {before:?}");
     let voters = Voters::of(ReplicaId(1), (1..=3).map(ReplicaId).collect());
-    let (shard, _) = Shard::recover(ShardConfig { voters, ..config }, &rig.disk).expect("whole");
-    assert!(applied(&shard).iter().zip(&before).all(|(now, before)| now >= before), "nobody has to tell it");
+    let (shard, _) = Shard::recover(ShardConfig { voters, ..config }, &rig.disk).expect("the log is intact");
+    assert!(applied(&shard).iter().zip(&before).all(|(now, before)| now >= before), "the node recovers its applied index without its peers");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Logs of an earlier format, of two formats and of a later one: what is read, what goes on, what is refused.
+//! Tests of logs in an older format, in mixed formats and in a newer format.
 
 use model::placement::Placement;
 use model::{GroupId, Routes};
@@ -16,13 +16,13 @@ use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
 use crate::shard::rig::{Disk, Rig, append_op, batch, command, config};
 use crate::shard::{GROUPS_MAX, ShardConfig, inspect, segment_header};
 
-/// The log of `disk` once more, in segments of `format`, with each frame as `change` makes it of the extent's position and place.
+/// Rewrites the log of `disk` in segments of `format`. `change` receives each frame with its extent's ordinal and LSN.
 fn written_again(
     disk: &Disk,
     format: u32,
     mut change: impl FnMut(usize, Lsn, &mut FrameHeader, &mut Vec<u8>),
 ) -> (Disk, usize) {
-    assert!(disk.checkpoint.is_none(), "places in it would be others");
+    assert!(disk.checkpoint.is_none(), "a checkpoint would refer to the old LSNs");
     let geometry = Geometry { segment_bytes: config().segment_bytes };
     let mut file = vec![0; usize::try_from(config().segment_bytes).expect("small")];
     let header = SegmentHeader { segment: SegmentNo(1), format, ..segment_header(&config()) };
@@ -56,13 +56,13 @@ fn written_again(
         (at.end, at.prev_lsn, at.prev_header_crc) = (header.end(), header.lsn, crc);
         extents_count += 1;
     });
-    scanned.expect("the log is whole");
+    scanned.expect("the log is intact");
     let mut again = Disk::default();
     again.segments.insert(SegmentNo(1), file);
     (again, extents_count)
 }
 
-/// An entry as format 1 had it.
+/// Re-encodes an entry in format 1.
 fn to_format_1(lsn: Lsn, frame: &FrameHeader, payload: &mut Vec<u8>) {
     if frame.kind != FrameKind::Entry {
         return;
@@ -94,7 +94,7 @@ fn trim(rig: &mut Rig, stream: &str, up_to: u64) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Format 1 up to some extent and format 2 behind it is what every directory of before is for a while.
+    /// After an upgrade, every data directory has format 1 extents followed by format 2 extents for a while.
     #[test]
     fn a_log_says_the_same_in_either_format_and_in_both(
         appends in prop::collection::vec((0..3usize, 1..3000usize), 1..30),
@@ -142,7 +142,7 @@ fn format_1_is_gone_once_its_segments_were_used_again() {
     }
     let formats = formats(&rig.disk);
     assert!(formats.iter().all(|format| *format == Some(FORMAT)), "{formats:?}");
-    assert_eq!(rig.read_all("kept", 0)[0].1, b"of format 1", "it was moved");
+    assert_eq!(rig.read_all("kept", 0)[0].1, b"of format 1", "the record was relocated");
 }
 
 #[test]
@@ -156,9 +156,9 @@ fn what_only_a_later_version_knows_is_refused_and_not_cut_off() {
                 what(frame);
             }
         });
-        // To cut it off would lose what is acknowledged, whoever allows that.
+        // Truncation would lose acknowledged records, so recovery must fail even if data loss is accepted.
         let config = ShardConfig { accept_data_loss: true, ..config() };
-        Rig::recover_with(config, disk).err().expect("it is refused").to_string()
+        Rig::recover_with(config, disk).err().expect("recovery should fail").to_string()
     };
     let later: [&dyn Fn(&mut FrameHeader); 5] = [
         &|frame| frame.kind = FrameKind::Unknown(6),
@@ -188,5 +188,5 @@ fn as_many_groups_as_a_shard_may_have_fit_its_first_extent() {
     rig.settle();
     let appended = rig.replies.values().filter(|reply| matches!(reply, Reply::Appended(_))).count();
     assert_eq!(appended, usize::from(GROUPS_MAX));
-    Rig::recover_with(config, rig.disk).expect("it is read back");
+    Rig::recover_with(config, rig.disk).expect("the log recovers");
 }

@@ -1,5 +1,5 @@
-//! A door for the fuzz targets in `fuzz/` to the parsers of recovery that are private to the shard. Only with the feature
-//! `fuzzing`, which nothing else turns on.
+//! Entry points that let the fuzz targets reach the shard's private recovery parsers. Compiled only with the `fuzzing`
+//! feature.
 
 use model::ShardId;
 
@@ -10,10 +10,10 @@ use crate::shard::replay;
 use crate::stream::op::BatchOp;
 use crate::stream::row::put_row;
 
-/// Reads a checkpoint of the shard that `expected` names (directory, shard, segment size) and writes each of its rows again.
+/// Decodes a checkpoint and re-encodes each of its rows. `expected` is the directory ID, shard and segment size.
 ///
 /// # Errors
-/// When it is damaged or another shard's.
+/// Fails if the checkpoint is corrupt or belongs to another shard.
 pub fn checkpoint_rows(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Vec<Vec<u8>>, String> {
     let loaded = load(bytes, expected)?;
     let rows = loaded.streams.iter().map(|(_, _, stream)| {
@@ -24,7 +24,7 @@ pub fn checkpoint_rows(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<V
     Ok(rows.collect())
 }
 
-/// What replay makes of the frame of a batch; `None` when header and payload contradict each other.
+/// Decodes a batch frame as replay does. Returns `None` if the header and payload are inconsistent.
 #[must_use]
 pub fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
     replay::batch_op(frame, payload, offset)

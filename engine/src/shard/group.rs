@@ -1,6 +1,8 @@
-//! One consensus group on this shard: a replicated state machine (`agreed`) that only entries change which are applied; who
-//! orders them; what is not applied yet; and, while this replica leads, what it has promised itself (`lead`). Dropping that
-//! is the rollback: there is no other.
+//! The state of one Raft group on this shard.
+//!
+//! A group consists of its replicated state machine ([`AppliedState`]), its Raft replica and its unapplied entries.
+//! Only applying an entry changes the state machine. While this replica leads, it also has a [`LeaderState`] with the
+//! speculative effects of pending entries. Dropping that state is the only rollback.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,48 +34,51 @@ use crate::stream::lease::LeaseEnds;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
-/// One consensus group and the streams it orders.
+/// One Raft group and the streams that it orders.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
-    /// Who leads, and what is committed.
+    /// The Raft replica, which determines the leader and the commit index.
     pub(crate) replica: Replica,
-    /// The last entry that was applied, and its term.
+    /// The index of the last applied entry. `applied_term` is its term.
     pub(crate) applied_index: u64,
     pub(crate) applied_term: u64,
-    /// Entries up to here are committed, whether they are durable here or not.
+    /// The commit index. Committed entries may not be durable locally yet.
     pub(crate) committed: u64,
-    /// The promises as the log has them.
+    /// The hard state last written to the log.
     pub(crate) written: HardState,
     pub(crate) agreed: Agreed,
-    /// Rows of streams may have what entries up to this one have done, though not all of them be applied: see [`Group::wants`].
+    /// Stream rows may reflect entries up to this index, even if those are not all applied. See
+    /// [`Group::should_apply`].
     pub(crate) rows_to: u64,
-    /// So have all basins and access tokens.
+    /// All basins and access tokens reflect the entries up to this index.
     pub(crate) basins_to: u64,
-    /// Some streams lack records of what their rows say, which are being copied: nothing is applied, and nobody leads.
+    /// True while a snapshot install is incomplete and some streams lack records. The replica then applies nothing and
+    /// cannot lead.
     pub(crate) is_partial: bool,
-    /// What extents before this place have of it counts for nothing, since another replica was copied.
+    /// The group's entries in extents before this LSN are obsolete, because a snapshot replaced them.
     pub(crate) begins: Lsn,
-    /// What is not applied yet.
+    /// The entries that are not applied yet.
     pub(crate) log: GroupLog,
-    /// Frames before this place may be dead: another leader's entries took the place of theirs. No index entry that begins
-    /// before it takes a frame from behind it, since all that lies in the span of an entry is served.
+    /// Frames before this LSN may belong to overwritten entries. An index entry that starts before it must not be
+    /// extended past it, because every frame in an index entry's span is served.
     pub(crate) overwritten_to: Lsn,
-    /// The first and the last extent with entries that never were. Recovery that met the later ones alone would miss those before them.
+    /// The first and last extent with overwritten entries. Replay must not start between them, or it would see later
+    /// overwritten entries without their predecessors.
     pub(crate) dead: Option<(Lsn, Lsn)>,
-    /// Of those, what a crash could bring back: another entry has the place of the one with this index, and may not be durable yet. With
-    /// the first of their extents.
+    /// The overwritten entries that a crash could bring back, because the replacement of the entry at this index may
+    /// not be durable yet. The LSN is that of their first extent.
     pub(crate) undead: Option<(u64, Lsn)>,
-    /// Only while it leads.
+    /// Present only while this replica is the serving leader.
     pub(crate) lead: Option<Lead>,
-    /// Who leads, and in which term, as fronts were told.
+    /// The leader and term last published to the workers.
     pub(crate) told_leader: (Option<ReplicaId>, u64),
-    /// Who waits until an entry is applied here, by the entry, and until when.
+    /// Requests that wait for an entry to be applied locally, by entry index, each with its deadline.
     pub(crate) awaited: BTreeMap<u64, Vec<(ReplyTo, u64)>>,
 }
 
-/// What all replicas of a group agree on. Changed by the entries of the group, in their order, and by the same code whether
-/// they have just been written or come from the log of an earlier process.
+/// The replicated state machine of a group. Only the group's entries change it, in order, and through the same code in
+/// normal operation and in recovery.
 #[derive(Debug, Default)]
 pub(crate) struct Agreed {
     pub(crate) catalog: Catalog,
@@ -84,31 +89,31 @@ pub(crate) struct Agreed {
     pub(crate) tiered: Tiered,
 }
 
-/// What the leader of a group knows beside that, and nobody else has to.
+/// The volatile state of a group's leader.
 #[derive(Debug)]
 pub(crate) struct Lead {
-    /// What will be agreed on once all that is staged is applied.
+    /// The effects of entries that are staged but not yet applied.
     pub(crate) ahead: Ahead,
-    /// Answers that wait until the state they were judged against is durable, by the entry that makes it so.
+    /// Replies that wait until the state that they depend on is durable, by the index of the entry that makes it so.
     pub(crate) held: BTreeMap<u64, Vec<(ReplyTo, Reply)>>,
-    /// When leases run out.
+    /// The expiry times of leases.
     pub(crate) leases: LeaseEnds,
-    /// Basins whose streams are to go.
+    /// Deleted basins whose streams must be dropped.
     pub(crate) drops: Drops,
-    /// Sessions that have appended, where there are other replicas: none goes on over a change of the leader.
+    /// In a cluster, the sessions that have appended. A session does not survive a leader change.
     pub(crate) sessions: BTreeSet<SessionId>,
     pub(crate) askers: Askers,
     pub(crate) told: Told,
-    /// All that segments up to here have of it was stored in the tier by this leader, or before.
+    /// The group's data in segments up to this one has been uploaded, by this leader or an earlier one.
     pub(crate) stored_to: SegmentNo,
-    /// Of this segment all up to this row is in the tier already: what comes next had failed.
+    /// A partly uploaded segment and its last uploaded row. The upload of the following rows failed.
     pub(crate) stored_part: Option<(SegmentNo, Key)>,
-    /// Names that it gave to chunks.
+    /// The number of chunk IDs that this leader has assigned.
     pub(crate) chunks_count: u32,
     pub(crate) seen: Seen,
 }
 
-/// What entries on their way will have changed: everything speculative, and nothing else.
+/// All speculative state of a group: the changes that its pending entries will make.
 #[derive(Debug, Default)]
 pub(crate) struct Ahead {
     pub(crate) streams: StreamsAhead,
@@ -117,7 +122,8 @@ pub(crate) struct Ahead {
 }
 
 impl Lead {
-    /// Begins to lead: nothing is promised, leases run anew, and what another has begun is done again.
+    /// Returns the state of a new leader. Nothing is pending, lease timers restart, and unfinished basin deletions are
+    /// resumed.
     fn new(agreed: &Agreed, applied_index: u64, now_us: u64) -> Self {
         let mut drops = Drops::default();
         agreed.metadata.iter().for_each(|basin| drops.list(basin));
@@ -137,29 +143,29 @@ impl Lead {
     }
 }
 
-/// When something may be told: once this entry of this group is applied.
+/// The point at which a reply may be sent: once this entry of this group is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ticket {
-    /// The position of the group.
+    /// The index of the group on this shard.
     pub(crate) group: usize,
     pub(crate) index: u64,
 }
 
 impl Ticket {
-    /// It depends on nothing that is on its way.
+    /// The apply point of a reply that depends on no pending entry.
     pub(crate) const AT_ONCE: Self = Self { group: 0, index: 0 };
 }
 
-/// The entries of a group that are not applied yet; and where some before them lie, which other replicas may lack.
+/// The unapplied entries of a group, and the locations of recently applied entries that other replicas may still need.
 ///
-/// Invariant: they are dense, and the first that is not applied is the one behind the last that was.
+/// Invariant: the indexes are consecutive, and the first unapplied entry directly follows the last applied one.
 #[derive(Debug, Default)]
 pub(crate) struct GroupLog {
     kept: Kept,
     next: VecDeque<LogEntry>,
 }
 
-/// The frames that an entry covers: pieces of its extent, in order.
+/// The byte ranges within an extent that hold an entry's frames, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Spans(SmallVec<[Range<u32>; 2]>);
 
@@ -175,51 +181,51 @@ impl Spans {
         self.0.iter().map(|span| span.start as usize..span.end as usize)
     }
 
-    /// From the first to the last, with all between.
+    /// Returns the smallest range that contains all spans.
     fn hull(&self) -> Range<u32> {
         self.0.first().zip(self.0.last()).map_or(0..0, |(first, last)| first.start..last.end)
     }
 }
 
-/// An entry, with what it does.
+/// A Raft entry with its decoded operations.
 #[derive(Debug)]
 pub(crate) struct LogEntry {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) descriptor: Option<Descriptor>,
-    /// The extent that it lies in; [`UNPLACED`] before that is sealed.
+    /// The LSN of the entry's extent, or [`UNPLACED`] until that extent is sealed.
     pub(crate) lsn: Lsn,
-    /// Where in it.
+    /// The positions of the entry's frames within the extent.
     pub(crate) spans: Spans,
-    /// That is durable here.
+    /// True once the extent is durable locally.
     pub(crate) is_durable: bool,
-    /// When that was handed to the device.
+    /// The time at which the extent was submitted to the disk.
     pub(crate) submitted_us: u64,
     pub(crate) ops: Vec<Staged>,
 }
 
 impl GroupLog {
-    /// Adds an entry that has its place in the log now.
+    /// Appends an entry that has been written to the open extent.
     pub(crate) fn push(&mut self, entry: LogEntry) {
         assert!(
             self.last().is_none_or(|(index, term)| entry.index == index + 1 && entry.term >= term),
-            "entries are dense, and terms never fall"
+            "entry indexes must be consecutive and terms must not decrease"
         );
         self.next.push_back(entry);
     }
 
-    /// Takes out the next entry if it is committed, and durable here.
+    /// Removes and returns the next entry if it is committed and locally durable.
     pub(crate) fn take_up_to(&mut self, commit: u64) -> Option<LogEntry> {
         self.next.front().filter(|entry| entry.index <= commit && entry.is_durable)?;
         self.next.pop_front()
     }
 
-    /// The next entries as far as they are committed.
+    /// Returns the unapplied entries that are committed.
     pub(crate) fn committed_mut(&mut self, commit: u64) -> impl Iterator<Item = &mut LogEntry> {
         self.next.iter_mut().take_while(move |entry| entry.index <= commit)
     }
 
-    /// Those behind them.
+    /// Returns the entries that are not committed.
     pub(crate) fn undecided_mut(&mut self, commit: u64) -> impl Iterator<Item = &mut LogEntry> {
         self.next.iter_mut().skip_while(move |entry| entry.index <= commit)
     }
@@ -228,7 +234,7 @@ impl GroupLog {
         self.next.is_empty()
     }
 
-    /// Index and term of the last entry.
+    /// Returns the index and term of the last entry.
     pub(crate) fn last(&self) -> Option<(u64, u64)> {
         self.next.back().map(|last| (last.index, last.term))
     }
@@ -237,47 +243,48 @@ impl GroupLog {
         self.next.iter()
     }
 
-    /// Whether the entry with this index is there, and durable.
+    /// Returns true if the entry with this index is present and durable.
     fn is_durable(&self, index: u64) -> bool {
         let first = self.next.front().map_or(u64::MAX, |first| first.index);
         let behind = index.checked_sub(first).and_then(|behind| usize::try_from(behind).ok());
         behind.and_then(|behind| self.next.get(behind)).is_some_and(|entry| entry.is_durable)
     }
 
-    /// Everything up to the end of the extent at `lsn` is durable.
+    /// Marks all entries up to and including the extent at `lsn` as durable.
     pub(crate) fn durable(&mut self, lsn: Lsn) {
         for entry in self.next.iter_mut().take_while(|entry| entry.lsn <= lsn) {
             entry.is_durable = true;
         }
     }
 
-    /// The open extent, with the last entries in it, goes to `lsn`.
+    /// Assigns `lsn` to the entries in the open extent.
     pub(crate) fn placed(&mut self, lsn: Lsn) {
         for entry in self.next.iter_mut().rev().take_while(|entry| entry.lsn == UNPLACED) {
             entry.lsn = lsn;
         }
     }
 
-    /// Keeps in mind where an entry lies that is applied now, for replicas that are behind.
+    /// Retains the location of an entry that is being applied, for lagging followers.
     pub(crate) fn keep(&mut self, entry: &LogEntry, entries_max: usize) {
         let LogEntry { index, term, descriptor, lsn, submitted_us, .. } = *entry;
         self.kept.push(index, Written { term, descriptor, lsn, within: entry.spans.hull(), submitted_us }, entries_max);
     }
 
-    /// Keeps only what ends with the last entry that was applied, by index and term. What lies between was copied, not applied; and the log may have
-    /// another entry with that index, which a copy has taken the place of.
+    /// Discards the retained entries unless they end with the last applied entry, given by index and term. After a
+    /// snapshot they may end earlier, or with a different entry at the same index.
     pub(crate) fn keep_up_to(&mut self, applied: (u64, u64)) {
         if self.kept.heads().next_back().is_some_and(|last| (last.index, last.term) != applied) {
             self.kept = Kept::default();
         }
     }
 
-    /// What is kept of entries that are applied, in order.
+    /// Returns the headers of the retained entries, in order.
     pub(crate) fn kept(&self) -> impl Iterator<Item = EntryHead> + '_ {
         self.kept.heads()
     }
 
-    /// The extent of this entry, and where in it its frames are, perhaps among others; `None` when it is not known any more, or not written yet.
+    /// Returns an entry's extent and the spans that contain its frames, possibly among other frames. Returns `None` if
+    /// the entry is no longer retained or not yet sealed.
     pub(crate) fn place(&self, head: &EntryHead) -> Option<(Lsn, Cow<'_, Spans>)> {
         let behind = |first: u64| usize::try_from(head.index.checked_sub(first)?).ok();
         let next = || self.next.get(behind(self.next.front()?.index)?).filter(|entry| entry.head() == *head);
@@ -286,7 +293,8 @@ impl GroupLog {
         (lsn != UNPLACED).then_some((lsn, spans))
     }
 
-    /// When the entry with this index was handed to the device, or the first behind it that is known here.
+    /// Returns the time at which the entry with this index, or the first known entry after it, was submitted to the
+    /// disk.
     pub(crate) fn submitted_us(&self, index: u64) -> Option<u64> {
         let behind = |first: u64| usize::try_from(index.saturating_sub(first)).ok();
         let kept = self.kept.first_from(index).map(|kept| kept.submitted_us);
@@ -298,30 +306,31 @@ impl GroupLog {
         self.kept.first_from(index).map(|kept| kept.lsn).or_else(|| self.first_lsn()).filter(|lsn| *lsn != UNPLACED)
     }
 
-    /// The oldest extent with an entry that is not applied.
+    /// Returns the oldest extent with an unapplied entry.
     pub(crate) fn first_lsn(&self) -> Option<Lsn> {
         self.next.front().map(|entry| entry.lsn)
     }
 
-    /// The entry of a new leader has no place before the first segment is ready.
+    /// Checks the invariants. The log may end before `last`, because a new leader's entry is not written until the
+    /// first segment is ready.
     fn check(&self, applied: u64, last: u64) {
         assert!(
             (applied + 1..).zip(&self.next).all(|(index, entry)| entry.index == index),
-            "what is not applied is here"
+            "unapplied entries must directly follow the applied index"
         );
-        assert!(self.next.back().is_none_or(|entry| entry.index <= last), "nothing is here that was not proposed");
+        assert!(self.next.back().is_none_or(|entry| entry.index <= last), "the log must contain only proposed entries");
     }
 }
 
 impl LogEntry {
-    /// What its consensus knows of it.
+    /// Returns the header that Raft keeps for this entry.
     pub(crate) const fn head(&self) -> EntryHead {
         EntryHead { term: self.term, index: self.index, descriptor: self.descriptor }
     }
 }
 
 impl Group {
-    /// A group that nothing is known of, whose consensus goes on from here.
+    /// Creates an empty group with the given replica.
     pub(crate) fn new(id: GroupId, replica: Replica) -> Self {
         Self {
             id,
@@ -345,36 +354,37 @@ impl Group {
         }
     }
 
-    /// Its consensus goes on with this replica.
+    /// Replaces the group's Raft replica.
     pub(crate) fn go_on_with(&mut self, mut replica: Replica) {
         if self.id == GroupId::METADATA {
-            // A basin can be used through every node once its creation is answered.
+            // A basin must be usable through every node once its creation is acknowledged.
             replica.tell_commits_at_once();
         }
         self.replica = replica;
     }
 
-    /// Up to which entry a stream's row is current.
+    /// Returns the index of the last entry that a stream's row reflects.
     pub(crate) fn age_of(&self, stream: &Stream) -> u64 {
         stream.as_of.max(self.applied_index)
     }
 
-    /// Whether all of it is as the last entry left it that was applied, and nothing newer.
+    /// Returns true if the state is exactly that at the applied index, with nothing newer from a fuzzy checkpoint or
+    /// snapshot.
     pub(crate) fn is_exact(&self) -> bool {
         !self.is_partial && self.rows_to.max(self.basins_to) <= self.applied_index
     }
 
-    /// Up to which entry basins and access tokens are.
+    /// Returns the index of the last entry that the basins and access tokens reflect.
     pub(crate) fn basins_age(&self) -> u64 {
         self.basins_to.max(self.applied_index)
     }
 
-    /// Names a chunk, while it leads.
+    /// Allocates a chunk ID. Returns `None` unless this replica leads.
     pub(crate) fn name_chunk(&mut self) -> Option<ChunkId> {
         self.name_chunks(1)
     }
 
-    /// The first of so many, one behind the other.
+    /// Allocates `count` consecutive chunk IDs and returns the first.
     pub(crate) fn name_chunks(&mut self, count: u32) -> Option<ChunkId> {
         let lead = self.lead.as_mut()?;
         let number = lead.chunks_count + 1;
@@ -382,12 +392,12 @@ impl Group {
         Some(ChunkId { term: self.replica.term(), number })
     }
 
-    /// The index of the entry that covers what is staged now.
+    /// Returns the index of the entry that will cover the currently staged operations.
     pub(crate) fn next_index(&self) -> u64 {
         self.replica.last_index() + 1
     }
 
-    /// The name of a stream, though the entry that creates it be not applied.
+    /// Returns the name of a stream, even if the entry that creates it is not applied yet.
     pub(crate) fn name_of(&self, id: StreamId) -> Option<&StreamName> {
         let created = |op| match op {
             &Staged::Control(ControlOp::CreateStream { id: created, ref name, .. }, _) if created == id => Some(name),
@@ -397,15 +407,15 @@ impl Group {
         agreed.or_else(|| self.log.iter().flat_map(|entry| &entry.ops).find_map(created))
     }
 
-    /// Index and term of the last entry, whether it is applied or not.
+    /// Returns the index and term of the last entry, applied or not.
     pub(crate) fn last(&self) -> (u64, u64) {
         self.log.last().unwrap_or((self.applied_index, self.applied_term))
     }
 
-    /// Another leader's entry, at `lsn`, takes the place of the one with this index: that and all behind it never was. Returns them.
+    /// Removes and returns the entries from `index` on, which conflict with a new leader's entry at `lsn`.
     pub(crate) fn overwrite(&mut self, index: u64, lsn: Lsn) -> VecDeque<LogEntry> {
         assert!(self.lead.is_none(), "a leader never overwrites its own log");
-        assert!(index > self.applied_index, "what is committed stays");
+        assert!(index > self.applied_index, "applied entries must not be overwritten");
         self.overwritten_to = lsn;
         let stays = self.log.next.partition_point(|entry| entry.index < index);
         let dead = self.log.next.split_off(stays);
@@ -419,18 +429,18 @@ impl Group {
         dead
     }
 
-    /// The first extent with something that never was, and that a crash could bring back.
+    /// Returns the first extent with an overwritten entry that a crash could bring back.
     fn undead_from(&self) -> Option<Lsn> {
         let (index, lsn) = self.undead?;
         (self.applied_index < index && !self.log.is_durable(index)).then_some(lsn)
     }
 
-    /// Everything before this extent is applied, or never will be.
+    /// Returns the extent before which every entry is applied or never will be.
     pub(crate) fn settled_to(&self) -> Option<Lsn> {
         self.log.first_lsn().into_iter().chain(self.undead_from()).min()
     }
 
-    /// The open extent, with the last entries in it, goes to `lsn`.
+    /// Assigns `lsn` to the entries in the open extent.
     pub(crate) fn placed(&mut self, lsn: Lsn) {
         self.log.placed(lsn);
         let place = |at: Lsn| if at == UNPLACED { lsn } else { at };
@@ -438,50 +448,51 @@ impl Group {
         self.undead = self.undead.map(|(index, first)| (index, place(first)));
     }
 
-    /// Whether these promises have to be in the log with what is written now. How far the group is committed may be told later.
+    /// Returns true if this hard state must be written with the current extent. The commit index alone may be written
+    /// lazily.
     pub(crate) const fn must_write(&self, promises: HardState) -> bool {
         let HardState { term, vote, commit } = self.written;
         promises.term != term || promises.vote != vote || promises.commit >= commit + COMMITS_TOLD_AT_ONCE
     }
 
-    /// The promises with the last entry that is applied, if the log does not have them.
+    /// Returns the hard state with the applied index as its commit index, if the log has an older one.
     pub(crate) fn applied_promises(&self) -> Option<HardState> {
         let is_news = self.written.commit < self.applied_index;
         is_news.then(|| HardState { commit: self.applied_index, ..self.replica.hard_state() })
     }
 
-    /// Notes that an entry is applied.
+    /// Advances the applied index.
     pub(crate) fn advance(&mut self, index: u64, term: u64) {
-        assert_eq!(index, self.applied_index + 1, "entries are applied densely");
-        assert!(term >= self.applied_term, "terms never fall");
+        assert_eq!(index, self.applied_index + 1, "entries must be applied consecutively");
+        assert!(term >= self.applied_term, "terms must not decrease");
         (self.applied_index, self.applied_term) = (index, term);
     }
 
-    /// Stands for election. The only voter has won when this returns. What it promised when it led before is gone.
+    /// Campaigns in a group with a single voter, which wins immediately and starts with fresh leader state.
     pub(crate) fn stand(&mut self, now_us: u64) {
-        assert!(!self.replica.is_leader(), "who leads does not stand");
+        assert!(!self.replica.is_leader(), "a leader must not campaign");
         self.replica.stand();
         assert!(self.replica.is_leader(), "a group of one elects itself");
         self.lead = Some(Lead::new(&self.agreed, self.applied_index, now_us));
     }
 
-    /// What it has promised.
+    /// Returns the leader state.
     ///
     /// # Panics
-    /// When it does not lead.
+    /// Panics if this replica does not lead.
     pub(crate) const fn lead(&mut self) -> &mut Lead {
-        self.lead.as_mut().expect("only a leader promises")
+        self.lead.as_mut().expect("only a leader has pending state")
     }
 
-    /// What it has promised, and what is agreed on.
+    /// Returns the pending state and the applied state.
     ///
     /// # Panics
-    /// When it does not lead.
+    /// Panics if this replica does not lead.
     pub(crate) const fn faces(&mut self) -> (&mut Ahead, &Agreed) {
-        (&mut self.lead.as_mut().expect("only a leader promises").ahead, &self.agreed)
+        (&mut self.lead.as_mut().expect("only a leader has pending state").ahead, &self.agreed)
     }
 
-    /// A stream, with what is on its way; `None` when its basin is gone.
+    /// Returns a stream including its pending changes, or `None` if it does not exist or its basin is deleted.
     pub(crate) fn view(&self, id: StreamId) -> Option<View<'_>> {
         let catalog = &self.agreed.catalog;
         let view = match &self.lead {
@@ -491,13 +502,13 @@ impl Group {
         view.filter(|view| !catalog.is_leaving(view.agreed.basin))
     }
 
-    /// The stream of this name, though it be on its way.
+    /// Finds a stream by name, including one whose creation is pending.
     pub(crate) fn find(&self, basin: BasinId, name: &StreamName) -> Option<StreamId> {
         let promised = || self.lead.as_ref()?.ahead.streams.named(basin, name);
         self.agreed.catalog.find(basin, name).or_else(promised)
     }
 
-    /// A basin, with what is on its way, and the entry after which that may be told.
+    /// Returns a basin including its pending changes, and the index of the entry that a reply about it must wait for.
     pub(crate) fn basin(&self, name: &BasinName) -> Option<(&Basin, u64)> {
         match &self.lead {
             Some(lead) => lead.ahead.basins.get(&self.agreed.metadata, name),
@@ -505,38 +516,38 @@ impl Group {
         }
     }
 
-    /// Answers once the entry of this index is applied.
+    /// Sends `reply` once the entry with this index is applied.
     pub(crate) fn reply_after(&mut self, index: u64, to: ReplyTo, reply: Reply, effects: &mut Effects) {
         if index <= self.applied_index {
             effects.reply(to, reply);
         } else {
-            assert!(index <= self.next_index(), "nothing is known of what is not staged");
+            assert!(index <= self.next_index(), "a reply cannot depend on an entry that is not staged");
             self.lead().held.entry(index).or_default().push((to, reply));
         }
     }
 
-    /// Proves what must hold of it. For tests and the simulator: it looks at everything.
+    /// Checks the group's invariants. This scans all state, so it is meant for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    /// Panics if an invariant is violated.
     pub(crate) fn check(&self) {
         self.agreed.catalog.check();
         self.agreed.metadata.check();
         self.agreed.tokens.check();
         assert!(self.agreed.metadata.is_empty() || self.id == GroupId::METADATA, "group 0 alone has basins");
         self.log.check(self.applied_index, self.replica.last_index());
-        assert!(self.log.is_empty() || !self.is_partial, "nothing is applied to what is partly there");
-        assert!(self.lead.is_none() || self.replica.is_leader(), "only a leader promises");
+        assert!(self.log.is_empty() || !self.is_partial, "an incomplete group must have no unapplied entries");
+        assert!(self.lead.is_none() || self.replica.is_leader(), "only a leader has pending state");
         let Some(lead) = &self.lead else { return };
         let (applied, last) = (self.applied_index, self.next_index());
         lead.ahead.streams.check(&self.agreed.catalog, applied, last);
         lead.ahead.basins.check(&self.agreed.metadata, applied, last);
         lead.ahead.tokens.check(&self.agreed.tokens, applied, last);
-        assert!(lead.held.keys().all(|index| *index > applied && *index <= last), "what is held is on its way");
+        assert!(lead.held.keys().all(|index| *index > applied && *index <= last), "held replies must wait for pending entries");
     }
 
-    /// Begins to promise once everything that it found is applied, an entry of its own term among it; and ends when another leads.
-    /// Returns what it had promised.
+    /// Creates the leader state once this replica leads and has applied an entry of its own term, and with it all
+    /// earlier entries. Removes and returns the leader state when the replica no longer leads.
     pub(crate) fn settle_role(&mut self, now_us: u64) -> Option<Lead> {
         let leads = self.replica.is_leader() && !self.is_partial && self.applied_term == self.replica.term();
         if leads && self.lead.is_none() {
@@ -546,7 +557,7 @@ impl Group {
         self.lead.take_if(|_| !leads)
     }
 
-    /// Nobody waits for ever for a replica that is far behind.
+    /// Times out requests that wait for an entry, so that none waits forever on a replica that is far behind.
     pub(crate) fn give_up_awaited(&mut self, now_us: u64, effects: &mut Effects) {
         self.awaited.retain(|_, askers| {
             let late = askers.extract_if(.., |(_, until_us)| *until_us <= now_us);
@@ -555,7 +566,7 @@ impl Group {
         });
     }
 
-    /// Sends the answers that waited for what is applied by now; returns how many.
+    /// Sends the replies whose entries are now applied. Returns the number of held replies sent.
     pub(crate) fn answer(&mut self, effects: &mut Effects) -> u64 {
         let mut answers_count = 0;
         let up_to = self.applied_index + u64::from(Mutation::AnswersOneExtentEarly.is_on());
@@ -576,7 +587,7 @@ impl Group {
     }
 }
 
-/// The place of entries in the open extent.
+/// The placeholder LSN of entries in the open extent.
 pub(crate) const UNPLACED: Lsn = Lsn(u64::MAX);
-/// Recovery holds back no more entries for want of a word that they are committed.
+/// The maximum lag of the written commit index. It bounds the entries that recovery holds back as possibly uncommitted.
 const COMMITS_TOLD_AT_ONCE: u64 = 64;

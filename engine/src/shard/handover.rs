@@ -1,8 +1,11 @@
-//! Leadership transfer. A node that stops transfers its groups before an election is needed. Otherwise the health model
-//! (`health.rs`) decides which groups move, given each group's preferred node: the one its clients use, or its home.
+//! Leadership transfer (Ongaro's dissertation, section 3.10).
 //!
-//! A group goes while others write to it. Whoever stands for election has to have all entries, so none is made meanwhile: what would
-//! make one waits, as it does for room in the open extent, for about as long as two messages and a synced write take.
+//! A node that shuts down transfers its groups so that no election timeout is needed. Otherwise the health model
+//! ([`Health`](super::health::Health)) decides which groups move, given each group's preferred node: the one that its
+//! clients use, or its home.
+//!
+//! A group can be transferred under load. The transferee needs all entries, so the shard defers writes during the
+//! transfer, just as it does when the open extent is full. The pause lasts about two messages and one synced write.
 
 use std::collections::BTreeMap;
 
@@ -17,58 +20,60 @@ use crate::shard::group::Group;
 use crate::shard::health::{Readings, Transfer};
 use crate::shard::{Shard, Voters};
 
-/// What a shard knows of that.
+/// The leadership transfer state of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
     parting: Option<Parting>,
     /// A health poll or a transfer has ended, so another group may have to move.
     is_review_due: bool,
-    /// Groups that the operator wants to be led here, and until when.
+    /// The groups that the operator has pinned to this node, and the time at which each pin expires.
     kept: BTreeMap<usize, u64>,
 }
 
-/// The groups of a shard, beside those of other nodes.
+/// A summary of the replication state of a shard's groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupsShown {
-    /// In which this node has a say: all, unless it has taken the place of another, or has lost something to damage. 0 until the shard has shown anything.
+    /// The number of groups in which this node votes. This is all of them, unless the node has replaced another or lost
+    /// data to corruption. 0 until the shard first publishes its statistics.
     pub voting_count: u64,
-    /// That it leads.
+    /// The number of groups that this node leads.
     pub leading_count: u64,
-    /// Whether a leader has proved that this node lost entries that it had acknowledged.
+    /// True if a leader has detected that this node lost entries that it had acknowledged.
     pub has_lost_state: bool,
-    /// Replicas of those, on other nodes, of which nothing was heard lately.
+    /// The number of unreachable replicas of the groups that this node leads.
     pub unheard_count: u64,
-    /// Entries that the one which is furthest behind is not known to have on disk.
+    /// The largest number of entries that a reachable follower is not known to have persisted.
     pub lag_entries_max: u64,
-    /// See [`LeadOrder::Rest`].
+    /// True if the operator has drained this node. See [`LeadOrder::Rest`].
     pub is_resting: bool,
 }
 
-/// A group that is about to be led by another node.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 struct Parting {
     group: usize,
     to: ReplicaId,
     until_us: u64,
     is_asked: bool,
-    /// That node does not want it.
+    /// True if the transferee has declined.
     is_refused: bool,
-    /// What is said with the question: the seconds for which this node wants to lead nothing, or [`STAYS`].
+    /// The hint sent with `TimeoutNow`: the number of seconds for which this node wants to lead nothing, or
+    /// [`HINT_PINNED`].
     hint: u64,
 }
 
 impl Handover {
-    /// Whether entries have to wait.
+    /// Returns true if a transfer is in progress, during which writes are deferred.
     pub(crate) const fn is_under_way(&self) -> bool {
         self.parting.is_some()
     }
 
-    /// The node that a group is about to go to.
+    /// Returns the node to which a group is being transferred.
     pub(crate) fn heir_of(&self, group: usize) -> Option<ReplicaId> {
         self.parting.as_ref().filter(|parting| parting.group == group).map(|parting| parting.to)
     }
 
-    /// The operator wants a group to be led here.
+    /// Pins a group's leadership to this node at the operator's request.
     fn keep(&mut self, now: Now, group: usize) {
         self.kept.insert(group, now.mono_us + KEPT_US);
     }
@@ -81,30 +86,30 @@ impl Parting {
 }
 
 impl Shard {
-    /// The node stops: others are asked to lead what it leads.
+    /// Transfers the leadership of all groups because this node is shutting down.
     pub(crate) fn hand_over_all(&mut self, effects: &mut Effects) {
         (0..self.state.groups.len()).for_each(|at| self.hand_over(at, effects));
     }
 
-    /// The same for one group.
+    /// Transfers the leadership of one group for shutdown, if a follower is up to date.
     pub(crate) fn hand_over(&mut self, at: usize, effects: &mut Effects) {
         if let Some(heir) = self.heir(at) {
             self.ask_to_lead(at, heir, STOPS, effects);
         }
     }
 
-    /// See [`Parting::hint`].
+    /// Sends `TimeoutNow` to `to`. See [`PendingTransfer::hint`].
     fn ask_to_lead(&mut self, at: usize, to: ReplicaId, hint: u64, effects: &mut Effects) {
         self.state.groups[at].replica.hand_over(to, hint);
         self.hear(at, &mut Vec::new(), effects);
     }
 
-    /// Whether it leads something that another node could lead.
+    /// Returns true if this node leads a group that another node could take over.
     pub(crate) fn has_heirs(&self) -> bool {
         (0..self.state.groups.len()).any(|at| self.heir(at).is_some())
     }
 
-    /// How it stands with the other nodes.
+    /// Returns a summary of the groups' replication state.
     pub(crate) fn groups_shown(&self) -> GroupsShown {
         let (groups, Voters { me, all, .. }) = (&self.state.groups, &self.config.voters);
         if self.config.voters.is_sole() {
@@ -112,7 +117,7 @@ impl Shard {
             return GroupsShown { voting_count: count, leading_count: count, ..GroupsShown::default() };
         }
         let leading = || groups.iter().filter(|group| group.lead.is_some()).map(|group| &group.replica);
-        // With a damage that the next start would meet, it may not be counted on yet.
+        // The node does not count as a voter while its next recovery would encounter corruption.
         let has_say = |group: &&Group| self.checkpoint.damage == Damage::None && !group.replica.is_mute();
         let mut shown = GroupsShown {
             voting_count: groups.iter().filter(has_say).count() as u64,
@@ -132,18 +137,18 @@ impl Shard {
         shown
     }
 
-    /// Who has all of a group that this node leads.
+    /// Returns the best follower that has all entries of a group that this node leads.
     fn heir(&self, at: usize) -> Option<ReplicaId> {
         let others = self.config.voters.voting().filter(|id| *id != self.config.voters.me);
         let has_all = |id: &ReplicaId| self.state.groups[at].replica.lag(*id) == Some(0);
         self.peers.health.choose_successor(self.peers.woken_us, at, others.filter(has_all))
     }
 
-    /// The operator says who shall lead.
+    /// Handles an operator's command to drain this node or to move a group's leadership.
     pub(crate) fn take_order(&mut self, now: Now, to: ReplyTo, order: LeadOrder, effects: &mut Effects) {
         match order {
             LeadOrder::Rest(is_resting) => self.peers.health.set_drained(is_resting),
-            // One group goes at a time, and a node that was asked to lead cannot be called back: the operator says it again.
+            // Only one transfer runs at a time, and `TimeoutNow` cannot be revoked. The operator's command retries.
             LeadOrder::Move(..) if self.peers.handover.is_under_way() => return effects.reply(to, not_leading()),
             LeadOrder::Move(group, node) => {
                 let at = self.state.group(group).filter(|at| self.state.groups[*at].lead.is_some());
@@ -177,26 +182,26 @@ impl Shard {
         }
     }
 
-    /// Another node wants this one to lead a group. Whether it does not want to, and has said so.
+    /// Returns true if this node declines a request to take over a group. The current leader is notified.
     pub(crate) fn declines(&mut self, now: Now, at: usize, from: ReplicaId, hint: u64, effects: &mut Effects) -> bool {
         // A full log still serves reads, where the other node would serve nothing.
         let is_no_better =
             !matches!(hint, STAYS | STOPS | RESTS) && self.peers.health.is_worse_than(now.mono_us, at, from);
         let is_resting = self.peers.health.is_drained();
         let declines = (is_resting || is_no_better) && self.state.groups[at].lead.is_none();
-        // A refusal looks like the question, and is not refused in turn.
+        // A refusal uses the same message as the request, and must not be refused in turn.
         if declines && self.state.groups[at].replica.leader() == Some(from) {
             self.ask_to_lead(at, from, if is_resting { AWAY_SECONDS } else { BRIEFLY_SECONDS }, effects);
         }
         declines
     }
 
-    /// Whether the log takes no appends of data.
+    /// Returns true if the log cannot accept data appends.
     pub(crate) fn is_full(&self) -> bool {
         !self.has_space(self.space.room_bytes(self.writer.end()), Purpose::Data)
     }
 
-    /// Lets another node lead what it leads best: one group after the other, each as soon as that has all entries.
+    /// Moves groups to better leaders, one at a time, each as soon as its transferee has all entries.
     pub(crate) fn change_places(&mut self, now: Now, effects: &mut Effects) {
         if self.config.voters.is_sole() {
             return;
@@ -214,7 +219,7 @@ impl Shard {
         if group.lead.is_none() || is_refused || is_over {
             self.peers.handover.parting = None;
             if is_over && !is_refused && group.lead.is_some() {
-                // It has not answered in time: it has to show again that it is there.
+                // The transferee did not respond in time, so it must show again that it is reachable.
                 self.peers.health.links.back_off(to, now.mono_us);
             } else {
                 self.peers.handover.is_review_due = true;
@@ -287,12 +292,13 @@ impl Shard {
         self.peers.handover.parting = Some(Parting::new(now.mono_us + timeout_us, group, to, hint));
     }
 
-    /// The node that should lead a group instead of this one, and can.
+    /// Returns the transfer to make if another node should and can lead a group.
     fn better_leader(&mut self, now: Now, at: usize) -> Option<Transfer> {
         let home = self.home(self.state.groups[at].id);
         let is_kept = self.peers.handover.kept.get(&at).is_some_and(|until_us| now.mono_us < *until_us);
         let Group { id, replica, lead, .. } = &mut self.state.groups[at];
-        // Shards of storage classes go along with it, and that takes them seconds.
+        // Storage-class shards move with their host group, which takes seconds, so such a group does not follow its
+        // clients.
         let routes = &self.config.routes;
         let has_classes = routes.classes().iter().any(|(class, _)| routes.host_of(*class) == *id);
         let wanted = lead.as_mut()?.askers.wanted(now.mono_us, home).map(|it| if has_classes { home } else { it });
@@ -304,8 +310,10 @@ impl Shard {
         self.peers.health.choose_transfer(now.mono_us, at, &candidates, preferred)
     }
 
-    /// The node that leads a group while all is well, and its clients are nowhere else. All nodes agree on that; and each leads as many
-    /// as the others of every shard, since those have groups by turns.
+    /// Returns a group's home: the node that leads it when all nodes are healthy and its clients favor no other node.
+    ///
+    /// All nodes compute the same home. Groups are assigned to shards round robin, so every node leads an equal share
+    /// of each shard's groups.
     fn home(&self, group: GroupId) -> ReplicaId {
         let (all, groups_count) = (self.config.voters.voting(), self.config.routes.data_groups().len());
         let (all, place): (Vec<_>, _) = (all.collect(), (group.0 as usize).saturating_sub(1));
@@ -313,17 +321,17 @@ impl Shard {
     }
 }
 
-/// A node that lacks more entries has to catch up first.
+/// The maximum lag, in entries, of a transferee.
 pub(crate) const LAG_MAX: u64 = 256;
-/// Says beside [`MessageKind::Stand`](replication::MessageKind) that the operator wants it; else there are the seconds for which the sender wants to lead
-/// nothing.
+/// The hint in [`MessageKind::Stand`](replication::MessageKind) for a transfer that the operator requested. Any other
+/// hint is the number of seconds for which the sender wants to lead nothing.
 const STAYS: u64 = u64::MAX;
-/// The seconds that a node says which stops, and one that the operator drains.
+/// The hint of a node that is shutting down. `HINT_DRAINED` is that of a drained node.
 const STOPS: u64 = 1;
 const RESTS: u64 = AWAY_SECONDS + 1;
-/// So long a group stays where the operator wants it.
+/// The time for which a group stays where the operator moved it.
 const KEPT_US: u64 = LeadOrder::KEPT_MINUTES * 60_000_000;
-/// So long entries wait for a group to go.
+/// The maximum time for which a transfer defers writes.
 const PARTING_US_MAX: u64 = 50_000;
 /// The same limit when the leader's fault will stop appends, so that the transfer also completes under heavy load.
 const EVACUATION_US_MAX: u64 = 250_000;

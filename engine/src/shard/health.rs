@@ -1,6 +1,6 @@
 //! The health model, which decides where each group is led and therefore which node owns a storage-class shard.
 //!
-//! Four times a second, a shard derives its [`Condition`]s from its disk, free space, buckets and peer links, and
+//! Four times a second, a shard derives its [`Condition`]s from its disk, free space, buckets and peer connections, and
 //! reports them to the other replicas of its groups. Nodes are ranked by their conditions, the most severe first, so a
 //! fault that two nodes share cancels out. A leader transfers a group in two cases:
 //!
@@ -8,7 +8,8 @@
 //!   fault at different times; without confirmation, the first to notice would transfer all its groups.
 //! - **Balancing:** the preferred node (near the clients, or the group's home) is healthy and has been for a while.
 //!
-//! The model only chooses. `handover.rs` performs the transfer, and Raft keeps it safe. See ADR 0037.
+//! The model only chooses. [`Shard::rebalance_leaders`](super::Shard::rebalance_leaders) performs the transfer, and
+//! Raft keeps it safe. See ADR 0037.
 
 mod bucket;
 mod disk;

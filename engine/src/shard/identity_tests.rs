@@ -1,4 +1,4 @@
-//! Who is meant: sessions hold on to one incarnation of one name, and groups tell each other what is gone.
+//! Tests of stream identity: a session is bound to one incarnation of one stream name.
 
 use model::{Failure, Rejected};
 
@@ -10,11 +10,11 @@ fn a_session_is_told_of_a_stream_that_it_makes_once_that_is_durable() {
     let mut rig = Rig::new();
     let opened = rig.send(Op::OpenSession { target: target("s"), create: Some(spec()) });
     rig.step(Event::BurstEnd);
-    assert!(!rig.replies.contains_key(&opened), "nobody may know it yet");
+    assert!(!rig.replies.contains_key(&opened), "the stream ID is not revealed before it is durable");
     rig.end_write(0);
     assert!(matches!(rig.replies.remove(&opened), Some(Reply::Opened(_, None))));
     let again = rig.send(Op::OpenSession { target: target("s"), create: None });
-    assert!(matches!(rig.replies.remove(&again), Some(Reply::Opened(..))), "what is durable is told at once");
+    assert!(matches!(rig.replies.remove(&again), Some(Reply::Opened(..))), "a durable stream is opened immediately");
 }
 
 #[test]

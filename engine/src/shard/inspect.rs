@@ -1,4 +1,5 @@
-//! Looks into a log without changing it: segments, extents, frames, checksums, and what recovery would make of it.
+//! Read-only inspection of a log: its segments, extents, frames and checksums, and the result that recovery would
+//! produce.
 
 use model::{GroupId, ShardId};
 
@@ -9,70 +10,70 @@ use crate::shard::group::Agreed;
 use crate::shard::{LogImage, Recovered, RecoveryError, Shard, ShardConfig, segment_header};
 use crate::stream::state::Life;
 
-/// One extent as it is on the disk.
+/// An extent as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtentReport {
-    /// Its header, which is intact.
+    /// The extent's header, which is intact.
     pub header: ExtentHeader,
-    /// Where in its segment's file it is.
+    /// The byte offset of the extent in its segment file.
     pub offset: u64,
-    /// Whether every frame in it is intact.
+    /// True if every frame in the extent is intact.
     pub is_whole: bool,
 }
 
-/// One segment as it is on the disk.
+/// A segment as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentReport {
-    /// Which.
+    /// The segment's number.
     pub segment: SegmentNo,
-    /// Its format; `None` when its header is damaged or of another log.
+    /// The segment's format version, or `None` if its header is corrupt or belongs to another log.
     pub format: Option<u32>,
-    /// The extents of its present life, in order.
+    /// The extents written since the file was last recycled, in order.
     pub extents: Vec<ExtentReport>,
 }
 
-/// One stream as recovery would find it.
+/// A stream as recovery would find it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamReport {
-    /// Number of its basin's incarnation.
+    /// The ID of the incarnation of the stream's basin.
     pub basin_id: u64,
-    /// Its name.
+    /// The stream's name.
     pub name: String,
-    /// The first number that can be read.
+    /// The first readable sequence number.
     pub trim_point: u64,
-    /// The number behind the last record.
+    /// The sequence number after the last record.
     pub tail: u64,
-    /// Whether it is being deleted.
+    /// True if the stream is being deleted.
     pub is_deleting: bool,
 }
 
-/// One basin as recovery would find it.
+/// A basin as recovery would find it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasinReport {
-    /// Number of its incarnation.
+    /// The ID of the basin's incarnation.
     pub id: u64,
-    /// Its name.
+    /// The basin's name.
     pub name: String,
 }
 
-/// What a shard's log holds.
+/// The contents of a shard's log.
 #[derive(Debug, Clone)]
 pub struct ShardReport {
-    /// Whose log it is.
+    /// The shard that the log belongs to.
     pub shard: ShardId,
-    /// Bytes of the checkpoint, if there is one.
+    /// The size of the checkpoint, if there is one.
     pub checkpoint_bytes: Option<usize>,
-    /// In order.
+    /// The segments, in order.
     pub segments: Vec<SegmentReport>,
-    /// What a start would find, or why it would be refused.
+    /// The result that recovery would produce.
     pub recovery: Result<Recovered, RecoveryError>,
-    /// Basins, on the shard with the metadata group.
+    /// The basins. Empty unless the shard hosts the metadata group.
     pub basins: Vec<BasinReport>,
-    /// By group, in order of their places.
+    /// The streams, ordered by group and then by catalog slot.
     pub streams: Vec<StreamReport>,
 }
 
-/// Looks into the log of one shard.
+/// Inspects the log of one shard.
 #[must_use]
 pub fn inspect(config: &ShardConfig, image: &dyn LogImage) -> ShardReport {
     let mut segments: Vec<SegmentNo> = image.segments();
@@ -118,7 +119,8 @@ fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentN
     while let Some(rest) = bytes.get(at..).filter(|r| !r.is_empty()) {
         let place = Lsn(geometry.start(segment).0 - BLOCK_BYTES as u64 + at as u64);
         let header = ExtentHeader::decode(rest).map(|(header, _)| header).filter(|header| header.lsn == place);
-        // Behind a damaged header the next extent begins at some block; an earlier life's extents name other places.
+        // After a corrupt header, the next extent may start at any block. Extents from before the file was recycled
+        // have other LSNs.
         let Some(header) = header else {
             at += BLOCK_BYTES;
             continue;
@@ -130,25 +132,25 @@ fn inspect_segment(config: &ShardConfig, image: &dyn LogImage, segment: SegmentN
     SegmentReport { segment, format, extents }
 }
 
-/// A group's replica on this shard.
+/// The state of a group's replica on this shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaReport {
     /// The group.
     pub group: GroupId,
-    /// Its term.
+    /// The replica's current term.
     pub term: u64,
-    /// Whether it orders entries.
+    /// True if the replica is the Raft leader.
     pub is_leader: bool,
-    /// Whether it serves: it leads, and has applied all that leaders before it have committed.
+    /// True if the replica serves requests: it leads and has applied everything that earlier leaders committed.
     pub serves: bool,
-    /// The last entry that was applied.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// Whether its state is what that entry left, and nothing newer: rows that were copied may be.
+    /// True if the state is exactly that at the applied index. Rows from a snapshot may be newer.
     pub is_exact: bool,
 }
 
 impl Shard {
-    /// Its replicas.
+    /// Returns the state of each replica on this shard.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> + '_ {
         self.state.groups.iter().map(|group| ReplicaReport {
             group: group.id,
@@ -160,8 +162,8 @@ impl Shard {
         })
     }
 
-    /// A sum over all that the replicas of a group agree on, at the last entry that was applied. Where records lie and when somebody
-    /// looks at a stream again is each replica's own business.
+    /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as
+    /// record locations and timer deadlines.
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
         let Some(at) = self.state.group(group) else { return 0 };

@@ -1,7 +1,7 @@
-//! Where entries lie that are applied here, and that other replicas may lack.
+//! Retained entries: the log locations of applied entries that lagging followers may still need.
 //!
-//! Each takes the same few bytes, however its frames are strewn among those of other groups: while a node is away a shard has up to
-//! half a million.
+//! Each entry takes a small, fixed amount of memory, however its frames are interleaved with those of other groups. A
+//! shard retains up to half a million entries while a node is down.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,30 +13,31 @@ use replication::{Descriptor, EntryHead};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::Lsn;
 
-/// The last entries of a group that were applied, without a gap.
+/// The most recently applied entries of a group, with consecutive indexes.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
     first_index: u64,
     entries: VecDeque<Written>,
 }
 
-/// One of them.
+/// The header and location of a retained entry.
 #[derive(Debug)]
 pub(crate) struct Written {
     pub(crate) term: u64,
     pub(crate) descriptor: Option<Descriptor>,
-    /// Its extent.
+    /// The LSN of the entry's extent.
     pub(crate) lsn: Lsn,
-    /// In that, from its first frame to the end of its last: see [`sift`].
+    /// The range in the extent from the start of the entry's first frame to the end of its last. See
+    /// [`extract_entry_frames`].
     pub(crate) within: Range<u32>,
-    /// When that was handed to the device.
+    /// The time at which the extent was submitted to the disk.
     pub(crate) submitted_us: u64,
 }
 
 impl Kept {
-    /// Adds the entry with this index, in the place of what was there and behind it. Beyond `entries_max` the first are forgotten.
+    /// Adds an entry, replacing any entries at or after `index`. Evicts the oldest entries beyond `entries_max`.
     pub(crate) fn push(&mut self, index: u64, entry: Written, entries_max: usize) {
-        // What lies between was copied, not applied.
+        // A gap means that a snapshot skipped the entries in between, so start over.
         let stays = self.position(index).filter(|stays| *stays <= self.entries.len());
         self.entries.truncate(stays.unwrap_or(0));
         self.entries.drain(..(self.entries.len() + 1).saturating_sub(entries_max.max(1)));
@@ -52,12 +53,12 @@ impl Kept {
         self.entries.get(self.position(head.index)?).filter(|entry| entry.head(head.index) == *head)
     }
 
-    /// The entry with this index, or the first behind it.
+    /// Returns the entry with this index, or the first one after it.
     pub(crate) fn first_from(&self, index: u64) -> Option<&Written> {
         self.entries.get(self.position(index).unwrap_or(0))
     }
 
-    /// What the consensus knows of them, in order.
+    /// Returns the Raft headers of the entries, in order.
     pub(crate) fn heads(&self) -> impl DoubleEndedIterator<Item = EntryHead> + '_ {
         self.entries.iter().enumerate().map(|(at, entry)| entry.head(self.first_index + at as u64))
     }
@@ -73,7 +74,8 @@ impl Written {
     }
 }
 
-/// The frames of an entry, out of pieces of log that begin with its first and end with its last. Nothing is copied. `None` when a header is damaged.
+/// Extracts an entry's frames, without copying, from log slices that start with its first frame and end with its last.
+/// Returns `None` if a frame header is corrupt.
 pub(crate) fn sift(pieces: Vec<Bytes>, group: GroupId, descriptor: Descriptor) -> Option<Vec<Bytes>> {
     if pieces.iter().map(Bytes::len).sum::<usize>() == descriptor.frames_bytes as usize {
         return Some(pieces);
@@ -139,6 +141,6 @@ mod tests {
         }
         assert_eq!(sifted(&log[..log.len() - 1], 100), None);
         log[first.len() + 8] = 1;
-        assert_eq!(sifted(&log, 100), None, "damage makes no frame its own");
+        assert_eq!(sifted(&log, 100), None, "a corrupt header must not pass as a frame of the entry");
     }
 }

@@ -1,7 +1,9 @@
-//! Leases: acquire, renew, release, inspect. Giving one sets its token by an ordinary fence record, so that clients who
-//! know nothing of leases are fenced as well; record and lease go into one extent, and come into force together.
+//! Leases: acquire, renew, release and inspect.
 //!
-//! Whether a lease has run out is looked at when somebody asks: an idle one costs no timer.
+//! Granting a lease sets its fencing token with an ordinary fence record, so clients that do not use leases are fenced
+//! too. The record and the lease are written in one extent and take effect together.
+//!
+//! Expiry is checked lazily, on each request, so an idle lease needs no timer. See `docs/guides/leases.md`.
 
 use bytes::Bytes;
 use model::mutation::{Mutation, planted};
@@ -77,7 +79,7 @@ impl Shard {
             (LeaseRequest::Release { .. }, _) => {
                 self.stage_fence(now, place, &FencingToken::empty(), Answer::With(to, Box::new(Reply::Done)))?;
             }
-            (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => unreachable!("answered above"),
+            (LeaseRequest::Renew { .. }, None) | (LeaseRequest::Inspect, _) => unreachable!("these requests were rejected or served above"),
         }
         Ok(())
     }
@@ -87,11 +89,11 @@ impl Shard {
         self.state.groups[place.0].lead.as_ref()?.leases.held(place.1, lease, now.mono_us)
     }
 
-    /// Puts a fence record into the open extent. Another token than the one in force ends a lease.
+    /// Stages a fence record. A token that differs from the current one ends the lease.
     fn stage_fence(&mut self, now: Now, place: Place, token: &FencingToken, answer: Answer) -> Result<(), Refusal> {
         let batch = fence(token, now.wall_ms);
         let conditions = Conditions { match_seq_num: None, fencing_token: None };
-        let stream = self.state.groups[place.0].view(place.1).expect("just found");
+        let stream = self.state.groups[place.0].view(place.1).expect("the stream was just resolved");
         let ticket = Ticket { group: place.0, index: stream.touched() };
         let admitted = admit(stream, &batch, conditions, now.wall_ms, &mut self.timestamps);
         let admitted = admitted.map_err(|rejected| (rejected.into(), ticket))?;
@@ -120,7 +122,7 @@ impl Shard {
     }
 }
 
-/// A batch of one fence command, which may go to any stream: commands are never sealed.
+/// Returns a batch with one fence command. It is valid for any stream, because commands are never encrypted.
 fn fence(token: &FencingToken, now_ms: u64) -> Batch {
     let mut raw = FENCE_HEADER.to_vec();
     raw.extend_from_slice(token.as_str().as_bytes());
@@ -131,5 +133,5 @@ fn fence(token: &FencingToken, now_ms: u64) -> Batch {
     builder.finish().expect("one record")
 }
 
-/// `AppendRecord.headers` of a fence command: an empty name, and `fence`.
+/// The encoded `AppendRecord.headers` of a fence command: an empty name and the value `fence`.
 const FENCE_HEADER: &[u8] = b"\x12\x07\x12\x05fence";

@@ -1,4 +1,4 @@
-//! Leases as scripts: each line is what is done, at what time, and what comes of it.
+//! Scripted lease tests. Each line of a script is a command, optionally followed by `->` and the expected result.
 
 use model::{Failure, FencingToken, Rejected};
 
@@ -35,8 +35,8 @@ fn show(reply: Reply) -> String {
     }
 }
 
-/// Does one line: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`, `fence TOKEN`,
-/// `pass MS`, `restart`, `checkpoint`, `delete`, `create`.
+/// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`,
+/// `fence TOKEN`, `pass MS`, `restart`, `delete` or `create`.
 fn act(mut rig: Rig, line: &str) -> (Rig, String) {
     let words: Vec<&str> = line.split(' ').collect();
     let ms = |text: &str| text.parse::<u64>().expect("a number");
@@ -67,8 +67,8 @@ fn act(mut rig: Rig, line: &str) -> (Rig, String) {
             rig.pass(ms(for_ms));
             return (rig, String::new());
         }
-        // All time is lost: the process that comes has another monotonic clock.
-        ["restart"] => return (Rig::recover(rig.disk).expect("the log is whole").0, String::new()),
+        // The new process has a different monotonic clock, so the elapsed time is lost.
+        ["restart"] => return (Rig::recover(rig.disk).expect("the log is intact").0, String::new()),
         _ => panic!("{line}"),
     };
     let reply = rig.ask(op);
@@ -224,11 +224,11 @@ fn requests_of_one_burst_are_judged_by_what_is_on_its_way() {
     let second = rig.send(acquire("b", "tb"));
     assert!(
         !rig.replies.contains_key(&first) && !rig.replies.contains_key(&second),
-        "nobody is told before it is durable"
+        "no reply is sent before the lease is durable"
     );
     rig.settle();
-    assert_eq!(show(rig.replies.remove(&first).expect("answered")), "a #1 for 5000 of 5000");
-    assert_eq!(show(rig.replies.remove(&second).expect("answered")), "held by a #1 for 5000 of 5000");
+    assert_eq!(show(rig.replies.remove(&first).expect("a reply was sent")), "a #1 for 5000 of 5000");
+    assert_eq!(show(rig.replies.remove(&second).expect("a reply was sent")), "held by a #1 for 5000 of 5000");
 }
 
 #[test]
@@ -244,9 +244,9 @@ fn a_crash_before_it_is_durable_leaves_neither_lease_nor_fence() {
     });
     rig.step(crate::event::Event::BurstEnd);
     assert!(!rig.writes.is_empty());
-    let (rig, shown) = act(Rig::recover(rig.disk).expect("the log is whole").0, "look");
+    let (rig, shown) = act(Rig::recover(rig.disk).expect("the log is intact").0, "look");
     assert_eq!(shown, "free");
-    assert_eq!(act(rig, "append ").1, "at 0", "the empty token is in force");
+    assert_eq!(act(rig, "append ").1, "at 0", "the current token is empty");
 }
 
 #[test]
@@ -256,12 +256,12 @@ fn a_row_of_a_checkpoint_has_it_and_an_old_row_has_none() {
         for line in script {
             rig = act(rig, line).0;
         }
-        let place = rig.shard.find(&target("s")).ok().flatten().expect("it is there");
+        let place = rig.shard.find(&target("s")).ok().flatten().expect("the stream exists");
         let stream = rig.shard.stream(place).agreed;
         let read = row_there_and_back(stream);
         assert_eq!(read.lease, stream.lease);
         assert_eq!((&read.token, read.cipher, read.tail), (&stream.token, stream.cipher, stream.tail));
-        assert_eq!(read.lease.is_some(), !script.is_empty(), "without a lease the row is as it was");
+        assert_eq!(read.lease.is_some(), !script.is_empty(), "a stream that never had a lease stores none");
     }
 }
 
@@ -277,6 +277,6 @@ fn a_foreign_fence_ends_a_lease_that_is_on_its_way() {
     rig.send(Op::Append(append_op("s", command("fence", b"other"))));
     let second = rig.send(acquire("b", "t2"));
     rig.settle();
-    let mut told = |token| show(rig.replies.remove(&token).expect("answered"));
+    let mut told = |token| show(rig.replies.remove(&token).expect("a reply was sent"));
     assert_eq!([told(first), told(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
 }

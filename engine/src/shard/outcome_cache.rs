@@ -1,8 +1,8 @@
 //! Outcomes of the most recent appends that this node forwarded to a leader.
 //!
-//! When a leader fails, this node looks up its in-flight appends here (see `fate.rs`). A miss proves that an append has
-//! not been applied only if no outcome of its group was dropped since the append was sent. The cache therefore tracks,
-//! for each group, the time since which it is complete.
+//! When a leader fails, this node looks up its in-flight appends here (see `ForwardedAppends`). A miss shows that an
+//! append has not been applied only if no outcome of its group was dropped since the append was sent. The cache
+//! therefore tracks, for each group, the time since which it is complete.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,7 +34,7 @@ impl OutcomeCache {
         self.outcomes.get(&number)
     }
 
-    /// Returns true if a miss proves that an append sent to `group` at `sent_us` has not been applied on this node.
+    /// Returns true if a miss guarantees that an append sent to `group` at `sent_us` has not been applied on this node.
     pub(crate) fn is_complete_since(&self, group: usize, sent_us: u64) -> bool {
         self.groups.get(group).is_none_or(|history| history.complete_since_us <= sent_us)
     }

@@ -1,4 +1,8 @@
-//! Reads: where to begin, from memory or from the device, cut to the limits, answered or left to wait (s2-wire.md 4.5-4.6).
+//! The read path.
+//!
+//! A read resolves its start position, locates the records through the in-memory index or the tables, and fetches them
+//! from the tail cache, the log or the tier. It replies with as many records as its limits allow. See
+//! `docs/reference/s2-compatibility.md` for the semantics.
 
 mod waiting;
 
@@ -31,76 +35,76 @@ use crate::stream::ahead::{Outlook, View};
 use crate::stream::index::IndexEntry;
 use crate::stream::state::Stream;
 
-/// A read on its way through the log.
+/// A read in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingRead {
     to: ReplyTo,
     target: Target,
-    /// The first number wanted.
+    /// The next sequence number to return.
     next: u64,
-    /// The timestamp that the first record must reach.
+    /// The minimum timestamp of the first record, for a read by timestamp.
     seek: Option<u64>,
     limits: ReadLimits,
     may_follow: bool,
     /// See [`Read::goes_on`].
     goes_on: bool,
-    /// The piece of the log that was asked for, and from where in it to look,
+    /// The start of the log range that was requested, and the LSN at which scanning resumes.
     piece: (Lsn, Lsn),
-    /// which is in the entry that begins with this number.
+    /// The first sequence number of the index entry that contains the resume position.
     within: u64,
-    /// Bytes that the piece must have so that it holds a frame.
+    /// The minimum size of the next log read, so that it contains a whole frame.
     at_least: usize,
-    /// Nobody waits for the answer any more.
+    /// True if the client no longer waits for the reply.
     is_cancelled: bool,
-    /// What was found of it in tables.
+    /// The rows that were found in the tables.
     found: Option<Box<Found>>,
 }
 
-/// Some rows of tables, one after the other, that a read goes through.
+/// Consecutive table rows that a read is working through.
 #[derive(Debug, Clone)]
 struct Found {
     lookup: Lookup,
-    /// See [`Tables::moves`].
+    /// The value of [`Tables::relocation_epoch`] when the lookup started.
     moves: u64,
-    /// See [`Sought::below`].
+    /// See [`TableQuery::below`].
     below: u64,
     entries: SmallVec<[IndexEntry; FOUND_MAX]>,
-    /// The number behind the last of them,
+    /// The sequence number after the last row.
     end: u64,
-    /// and the timestamp of what comes before that.
+    /// The timestamp of the last record of the last row.
     last_timestamp: u64,
 }
 
-/// What has left memory and is looked for in tables.
+/// A search of the tables for records that are no longer indexed in memory.
 #[derive(Debug, Clone, Copy)]
 struct Sought {
     seek: Seek,
-    /// The first and the last segment where it may be.
+    /// The first and last segment that may hold the records.
     segments: (SegmentNo, SegmentNo),
-    /// The first number that is in memory. Tables of a search that began before are silent about what has left since.
+    /// The first sequence number indexed in memory. A lookup that started earlier does not cover entries flushed since.
     below: u64,
 }
 
-/// Who waits for bytes of the log or of a table.
+/// The consumer of an outstanding read of the log, a table or the tier.
 #[derive(Debug, Clone)]
 pub(crate) enum Waiting {
-    /// A read, for a piece of the log.
+    /// A client read that waits for a log range.
     Log(PendingRead),
-    /// A read, for a block of a table.
+    /// A client read that waits for a table block.
     Block(PendingRead, BlockAt),
-    /// A read, for records that the log has let go of.
+    /// A client read that waits for records from the tier.
     Tier(PendingRead),
-    /// A search for what has expired.
+    /// An expiry search that waits for a table block.
     Expiry(Box<Expiry>, BlockAt),
-    /// A sweep, from this block on.
+    /// A liveness scan that waits for the blocks starting at this one.
     Sweep(BlockAt),
-    /// What is moved elsewhere, for a piece of the log from here on.
+    /// The log cleaner, which waits for the log range starting at this LSN.
     Mover(Lsn),
-    /// Another replica, for a piece of the log from here on.
+    /// Follower catch-up, which waits for the log range starting at this LSN.
     Peer(ReplicaId, Lsn),
 }
 
-/// A piece of the log to read.
+/// A block-aligned range of the log to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Piece {
     base: Lsn,
@@ -117,12 +121,12 @@ impl PendingRead {
         &self.target
     }
 
-    /// The first number wanted.
+    /// Returns the next sequence number to read.
     pub(crate) const fn next(&self) -> u64 {
         self.next
     }
 
-    /// The rows that it was found in, each with the number behind it and its last timestamp.
+    /// Returns the table rows that were found, each with its end sequence number and a bound on its last timestamp.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (&IndexEntry, Position)> {
         self.found.iter().flat_map(|found| {
             let Found { entries, end, last_timestamp, .. } = &**found;
@@ -132,22 +136,22 @@ impl PendingRead {
         })
     }
 
-    /// Wants no more than this many records.
+    /// Limits the read to at most `count` records.
     pub(crate) fn limit(&mut self, count: u64) {
         self.limits.count = Some(self.limits.count.map_or(count, |before| before.min(count)));
     }
 
-    /// What its answer may hold.
+    /// Returns the limits of the reply.
     pub(crate) const fn limits(&self) -> ReadLimits {
         self.limits
     }
 
-    /// Nobody waits for the answer any more.
+    /// Returns true if the client no longer waits for the reply.
     pub(crate) const fn is_cancelled(&self) -> bool {
         self.is_cancelled
     }
 
-    /// About when it arrived, if that was found in tables.
+    /// Returns the approximate arrival time of the next record in Unix seconds, or 0 if it was not found in the tables.
     pub(crate) fn arrived_s(&self) -> u32 {
         let entries = self.found.iter().flat_map(|found| found.entries.iter().rev());
         entries.clone().find(|entry| entry.first_seq_num <= self.next).map_or(0, |entry| entry.last_arrived_s)
@@ -168,14 +172,14 @@ impl Shard {
             Ok(place) => {
                 let stream = self.stream(place);
                 let reply = Reply::Tail(planted!(stream.agreed.tail, TailUncommitted => stream.next()));
-                // A stream that is just being created is empty, but may only be seen once it is durable.
+                // A stream whose creation is pending is empty, but must not be visible before it is durable.
                 let ticket = if stream.is_visible() { Ticket::AT_ONCE } else { self.ticket(place) };
                 self.reply_after(ticket, to, reply, effects);
             }
         }
     }
 
-    /// The stream to read, created if it is missing and may be.
+    /// Returns the stream to read. Creates a missing stream if `create` is given.
     fn resolve_to_read(
         &mut self,
         now: Now,
@@ -187,7 +191,8 @@ impl Shard {
             Some(place) => match self.stream(place).outlook() {
                 Outlook::Creating | Outlook::Active | Outlook::DeletingSoon => Ok(place),
                 Outlook::DeletingUnseen => Err((deleting(target), self.ticket(place))),
-                // It is copied as long as it is there: a group that needs its copy to be served cannot purge it before.
+                // A snapshot includes the stream until it is purged. A group that needs the snapshot for its quorum
+                // could not purge it first.
                 Outlook::Deleting if Self::is_for_copy(to) => Ok(place),
                 Outlook::Deleting => Err((deleting(target), Ticket::AT_ONCE)),
             },
@@ -242,15 +247,15 @@ impl Shard {
         self.drive(read, Came::Nothing, effects);
     }
 
-    /// Notes that somebody reads on and on, so that a trim takes nothing from him for a while.
+    /// Marks a stream as actively read, so that trims give its readers a grace period.
     pub(crate) fn attend(&mut self, now: Now, (group, id): Place) {
-        // Of one that is only being created there is nothing to take; it is attended once it is there.
+        // A stream whose creation is pending has no records. It is marked when the creation is applied.
         if let Some(stream) = self.state.groups[group].agreed.catalog.get_mut(id) {
             stream.attended_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
         }
     }
 
-    /// Lets go of what trims took from attached readers before its time, since there is need; whether that freed anything.
+    /// Ends all trim grace periods early because space is needed. Returns true if that released any index entries.
     pub(crate) fn hasten_trims(&mut self) -> bool {
         let (kept, frees) = self.trimmed.clear();
         self.stats.trims_hastened_total += u64::from(frees);
@@ -260,7 +265,7 @@ impl Shard {
         frees_now
     }
 
-    /// A piece of the log or of a table has come.
+    /// Handles a completed read of the log or of a table.
     pub(crate) fn log_read(
         &mut self,
         now: Now,
@@ -268,7 +273,7 @@ impl Shard {
         result: Result<Bytes, ReadFailure>,
         effects: &mut Effects,
     ) {
-        let waiting = self.reads.remove(&id).expect("only reads that were asked for end");
+        let waiting = self.reads.remove(&id).expect("only requested reads complete");
         let makes_room = matches!(waiting, Waiting::Sweep(_) | Waiting::Mover(_) | Waiting::Expiry(..));
         if makes_room && matches!(result, Err(ReadFailure::NotNow(_))) {
             self.tables.could_not_look();
@@ -276,7 +281,7 @@ impl Shard {
         let (read, block) = match waiting {
             Waiting::Log(read) => (read, None),
             Waiting::Block(read, at) => (read, Some(at)),
-            Waiting::Tier(_) => unreachable!("what the tier has comes proved"),
+            Waiting::Tier(_) => unreachable!("tier reads complete through a different event"),
             Waiting::Sweep(first) => return self.swept_blocks(now, first, result, effects),
             Waiting::Peer(to, base) => return self.peers.behind.read(to, base, result),
             Waiting::Mover(base) => {
@@ -314,7 +319,7 @@ impl Shard {
         }
     }
 
-    /// Takes a read as far as it goes: to its answer, or to the next piece of the log.
+    /// Advances a read until it replies or has to wait for I/O.
     fn drive(&mut self, mut read: PendingRead, came: Came, effects: &mut Effects) {
         let mut looks_left = LOOKS_MAX;
         let (mut bytes, fetched) = match came {
@@ -339,19 +344,20 @@ impl Shard {
                     Searched::Nothing => {
                         if read.seek.is_none() {
                             let what = format!(
-                                "shard {}: no table says where records of stream `{}` in basin `{}` from {} on are",
+                                "shard {}: no index table locates the records of stream `{}` in basin `{}` from \
+                                 sequence number {}",
                                 self.config.shard.0, read.target.stream, read.target.basin, read.next
                             );
                             return self.borrow(read, (None, what), effects);
                         }
-                        // All that has left memory is older than what is sought.
+                        // All records in the tables are older than the requested timestamp.
                         let stream = self.stream(place);
                         let Stream { index, tail, .. } = stream.agreed;
                         read.next = read.next.max(index.first_hot(tail.seq_num));
                         read.found = None;
                     }
                     Searched::Need(at) => {
-                        let offset = self.tables.offset(at).expect("a table stays as long as it is read");
+                        let offset = self.tables.offset(at).expect("a table is kept while it is being read");
                         let block = (at.table, offset, TABLE_BLOCK_BYTES);
                         return self.read_table(Waiting::Block(read, at), block, effects);
                     }
@@ -388,7 +394,8 @@ impl Shard {
         effects.reply(to, reply);
     }
 
-    /// A read goes on with frames that another replica had, and keeps a buffer of so many bytes; `what` is damaged here.
+    /// Continues a read with frames from another replica or the tier. The frames pin `memory_bytes` of buffers, and
+    /// `problem` describes why the local read failed.
     pub(crate) fn go_on_with(
         &mut self,
         mut read: PendingRead,
@@ -440,7 +447,8 @@ impl Shard {
         effects.push(Effect::ReadLog { id, segment, offset: self.geometry.offset(piece.base), len: piece.bytes });
     }
 
-    /// What has to be looked for in tables before a read can go on: what it wants has left memory, and was not found yet.
+    /// Returns the table search that a read needs, if its records are not indexed in memory and have not been located
+    /// yet.
     fn seek_of(&self, read: &mut PendingRead, stream: &Stream) -> Option<Sought> {
         let kept = self.kept_for(read, stream);
         if planted!(kept.is_none(), TrimmedServed => false) {
@@ -451,7 +459,7 @@ impl Shard {
         }
         let is_kept_hot = kept.is_some_and(|kept| kept.entries_from(read.next).is_some());
         let first_hot = if is_kept_hot { read.next } else { stream.index.first_hot(stream.tail.seq_num) };
-        // A trim may have taken all that had left memory.
+        // A trim may have removed all of the stream's flushed entries.
         let (first_hot, segments) = match (kept.filter(|kept| kept.is_cold()), stream.index.cold()) {
             (Some(_), _) => (first_hot, (SegmentNo(0), self.tables.left())),
             (None, Some(cold)) => (first_hot, (cold.first, cold.last)),
@@ -468,14 +476,14 @@ impl Shard {
         Some(Sought { seek, segments, below: stream.index.first_hot(stream.tail.seq_num) })
     }
 
-    /// Looks for rows of a stream.
+    /// Searches the tables for the next rows of a stream.
     fn search(
         &mut self,
         read: &mut PendingRead,
         Sought { seek, segments, below }: Sought,
         fetched: Option<&(BlockAt, Block)>,
     ) -> Searched {
-        // What was moved meanwhile may be gone from where older tables say.
+        // Restart the lookup if rows were relocated, because older tables may point to freed segments.
         let moves = self.tables.moves();
         let goes_on = |found: &Found| {
             found.lookup.seek().from_seq_num == seek.from_seq_num && (found.moves, found.below) == (moves, below)
@@ -499,9 +507,9 @@ impl Shard {
                 step if may_look_back && may_hide_row(&step, &seek) => {
                     lookup = lookup.looking_back(seek, ROW_NUMBERS_MAX);
                 }
-                // It overlaps the one before, and is the first of the next search.
+                // This row overlaps the previous one, so the next search starts with it.
                 Step::Found(row) if row.key.first_seq_num < end && !entries.is_empty() => break,
-                // Numbers are dense: below a row nothing is missing but what the timestamp rules out.
+                // Sequence numbers are dense, so only a timestamp search may skip any before a row.
                 Step::Found(row) if row.key.first_seq_num > end && (seek.goal == Goal::Any || !entries.is_empty()) => {
                     break;
                 }
@@ -510,7 +518,7 @@ impl Shard {
                     (end, last_timestamp) = (row.end_seq_num, row.last_timestamp);
                 }
                 Step::Need(at) if entries.is_empty() => {
-                    // What was fetched is held until the search goes on.
+                    // Keep the lookup's progress until the block arrives.
                     let found = Found { lookup, moves, below, entries, end, last_timestamp };
                     read.found = Some(Box::new(found));
                     return Searched::Need(at);
@@ -526,11 +534,11 @@ impl Shard {
         Searched::Found
     }
 
-    /// Reads what has come, or what is in memory; or says which piece of the log is needed.
+    /// Collects records from the fetched range or the tail cache, or returns the log range that is needed.
     fn look_up(&self, read: &mut PendingRead, view: View<'_>, piece: Option<Bytes>, looks_left: &mut u32) -> Progress {
         let found = read.found.take();
         let progress = self.look_in(read, view, found.as_deref(), piece, looks_left);
-        // What was moved elsewhere has to be looked for again.
+        // Relocated rows must be looked up again.
         let has = |entry: &IndexEntry| self.space.knows(self.geometry.segment(entry.lsn));
         read.found = found.filter(|found| found.entries.iter().all(has));
         progress
@@ -554,25 +562,25 @@ impl Shard {
             }
             (None, None) => stream.index.entry_of(read.next).unwrap_or(0),
         };
-        // What is kept of a trim lies before all entries of the index.
+        // Entries retained for the trim grace period precede all entries of the index.
         let kept = kept.filter(|_| entries.first().is_none_or(|first| first.first_seq_num > read.next));
         let kept = kept.and_then(|kept| kept.entries_from(read.next));
-        // What has left memory may lie between both.
+        // Flushed entries may lie between the two.
         let follows = kept.as_ref().is_none_or(|(_, end)| entries.first().is_none_or(|e| e.first_seq_num == *end));
         let behind = if follows { &entries[at.min(entries.len())..] } else { &[] };
         let spans = kept.into_iter().flat_map(|(kept, _)| kept).chain(behind);
         let Some(entry) = spans.clone().next().filter(|_| read.next < stream.tail.seq_num) else {
             return Progress::Answer(nothing_left(stream, read));
         };
-        // Numbers are dense: below the entry nothing is missing but what the timestamp rules out.
+        // Sequence numbers are dense, so only a timestamp search may skip any before the entry.
         read.next = read.next.max(entry.first_seq_num);
         let seen_to = if read.within == entry.first_seq_num { read.piece.1 } else { Lsn(0) };
         let from = seen_to.max(stream.index.place_in(entry, read.next));
         if from >= entry.end() {
-            return self.damaged(read, stream, from, "are damaged");
+            return self.damaged(read, stream, from, "are corrupt");
         }
-        // What was trimmed meanwhile may have moved the read beyond its piece; and the device is asked for the rest of a
-        // span that has more frames than a step may look at, which lets others have their turn.
+        // A concurrent trim may have moved the read past the fetched range. Once the step's scan budget is spent, the
+        // rest is read from disk, which lets other requests run.
         let piece = piece.map(|bytes| Source::Piece(read.piece.0, bytes)).filter(|piece| piece.holds(from));
         let memory = || Some(Source::Memory(&self.cache)).filter(|memory| *looks_left > 0 && memory.holds(from));
         let Some(source) = piece.or_else(memory) else {
@@ -583,7 +591,7 @@ impl Shard {
         let tail = if reads_on { view.next() } else { stream.tail };
         let mut collector = Collector::new(read.next, read.seek, tail.seq_num, read.limits);
         let whose = (read.target.group, stream.id);
-        // Uncommitted frames are in no span: only a walk beyond the last one meets them.
+        // Uncommitted frames are in no span, so the planted bug has to scan beyond the last one.
         let beyond = entries
             .last()
             .filter(|_| reads_on && found.is_none())
@@ -593,7 +601,7 @@ impl Shard {
         self.conclude(read, stream, collector, ((from, started_in), (ended, ended_in)))
     }
 
-    /// What is kept of a trim for a read that was there before it.
+    /// Returns the trimmed entries that are retained for a read that started before the trim.
     fn kept_for(&self, read: &PendingRead, stream: &Stream) -> Option<&Kept> {
         if !read.goes_on || read.seek.is_some() || read.next >= stream.trim_point {
             return None;
@@ -601,18 +609,18 @@ impl Shard {
         self.trimmed.of((read.target.group, stream.id), read.next)
     }
 
-    /// The piece of the log that serves a read best: whole spans of entries, as far as they lie close together.
+    /// Chooses the log range to read: whole index spans, as long as they are close together.
     fn piece<'a>(&self, spans: impl Iterator<Item = &'a IndexEntry>, from: Lsn, read: &PendingRead) -> Piece {
         let few = read.limits.batches == 1 && read.limits.count.is_some_and(|c| c <= FEW_RECORDS);
         let bytes_max =
             if few { FEW_BYTES } else { PIECE_BYTES.min(read.limits.batches.max(1) as u64 * BATCH_PIECE_BYTES) };
-        // Of small records an answer holds far less than that.
+        // With small records, a reply reaches its record limit long before that size.
         let records_max = (read.limits.batches.max(1) * BATCH_RECORDS_MAX) as u64;
         let unwanted = read.next.saturating_add(records_max.min(read.limits.count.unwrap_or(u64::MAX)));
         let segment = self.geometry.segment(from);
         let mut end = from.plus(1);
         for (at, entry) in spans.enumerate() {
-            // What was moved lies in any order.
+            // Relocated spans can be in any order.
             let near = (entry.lsn >= from || at == 0)
                 && entry.lsn.0 <= end.0 + GAP_BYTES
                 && entry.end().0 <= from.0 + bytes_max;
@@ -624,10 +632,10 @@ impl Shard {
         let end = Lsn(end.0.min(from.0 + bytes_max)).max(from.plus(read.at_least as u64));
         let base = Lsn(from.0 - from.0 % BLOCK_BYTES as u64);
         let bytes = (end.0 - base.0).next_multiple_of(BLOCK_BYTES as u64).min(self.geometry.end(segment).0 - base.0);
-        Piece { base, from, bytes: u32::try_from(bytes).expect("a piece is a few MiB") }
+        Piece { base, from, bytes: u32::try_from(bytes).expect("a read is at most a few MiB") }
     }
 
-    /// Decides what the gathered records mean, which were looked for from a place on.
+    /// Decides the next step of a read from the result of a scan that started at `from`.
     fn conclude(
         &self,
         read: &mut PendingRead,
@@ -649,27 +657,27 @@ impl Shard {
         read.at_least = 0;
         read.within = ended_in;
         match ended {
-            // A frame lies within a segment, and a longer piece holds it: the next look gets further.
+            // A frame never crosses a segment boundary, so a longer read will contain it.
             Ended::CutOff(lsn, bytes) if lsn.plus(bytes as u64) <= self.geometry.end(self.geometry.segment(lsn)) => {
                 (read.piece.1, read.at_least) = (lsn, bytes);
             }
-            Ended::CutOff(lsn, _) => return self.damaged(read, stream, lsn, "are damaged"),
+            Ended::CutOff(lsn, _) => return self.damaged(read, stream, lsn, "are corrupt"),
             Ended::Here(lsn) if lsn > from || ended_in != started_in => read.piece.1 = lsn,
-            // Neither a frame nor an extent begins where the index says that one does: another look would see the same.
-            Ended::Here(lsn) | Ended::Damaged(lsn) => return self.damaged(read, stream, lsn, "are damaged"),
+            // No frame or extent starts where the index points, so a retry would fail in the same way.
+            Ended::Here(lsn) | Ended::Damaged(lsn) => return self.damaged(read, stream, lsn, "are corrupt"),
             Ended::Unknown(_, UnknownBatch::PayloadKind(TIERED)) if self.config.has_tier => return Progress::Tiered,
             Ended::Unknown(lsn, what) => {
                 return self.damaged(read, stream, lsn, &format!("cannot be read: the frame has {what}"));
             }
             Ended::Paused(lsn) => read.piece.1 = lsn,
-            Ended::Full => unreachable!("a collector is full only of an answer"),
+            Ended::Full => unreachable!("a full collector has records to reply with"),
         }
         Progress::Again
     }
 
-    /// The log at `lsn` does not hold what the index says.
+    /// Handles a mismatch between the index and the log at `lsn`.
     fn damaged(&self, read: &mut PendingRead, stream: &Stream, lsn: Lsn, how: &str) -> Progress {
-        // What was trimmed or moved elsewhere meanwhile may be recycled meanwhile: that is no damage.
+        // The segment may have been recycled after a concurrent trim or relocation, which is not corruption.
         let is_trimmed = stream.trim_point > read.next && self.kept_for(read, stream).is_none();
         let is_cold = read.next < stream.index.first_hot(stream.tail.seq_num);
         if is_trimmed || (is_cold && !self.space.has(self.geometry.segment(lsn))) {
@@ -678,19 +686,21 @@ impl Shard {
         }
         let (segment, offset) = (self.geometry.segment(lsn), self.geometry.offset(lsn));
         let what = format!(
-            "shard {} segment {:016x}.seg offset {offset}: records of stream `{}` in basin `{}` from {} on {how}",
+            "shard {} segment {:016x}.seg offset {offset}: records of stream `{}` in basin `{}` from sequence \
+             number {} {how}",
             self.config.shard.0, segment.0, read.target.stream, read.target.basin, read.next
         );
         Progress::Damaged(segment, what)
     }
 }
 
-/// All from where a read began is gone. That it began before the tail is no mistake, unless it asked for what there never was.
+/// Returns the reply to a read whose records are all trimmed. That is an error only for a timestamp read that may not
+/// wait.
 fn nothing_left(stream: &Stream, read: &PendingRead) -> Reply {
     at_tail(stream, read.may_follow || read.seek.is_none())
 }
 
-/// What a read waited for.
+/// The data that a read was waiting for.
 enum Came {
     Nothing,
     Piece(Bytes),
@@ -705,16 +715,16 @@ enum Searched {
 
 enum Progress {
     Answer(Reply),
-    /// Records are not where they should be.
+    /// The records are not where the index points.
     Damaged(SegmentNo, String),
     Again,
-    /// Records are in the tier.
+    /// The records are in the tier.
     Tiered,
     Fetch(Piece),
 }
 
-/// Whether a search has come to something else than the row in which what is sought begins. A replica that got records twice, behind damage or in a
-/// second copy, still has rows of the first time.
+/// Returns true if a search step may have missed the row that contains the start position. A replica that received
+/// records twice, after corruption or in a second snapshot, still has the earlier rows, which can hide it.
 fn may_hide_row(step: &Step, seek: &Seek) -> bool {
     let is_older = |row: &Row| matches!(seek.goal, Goal::Timestamp(sought) if row.first_timestamp < sought);
     match step {
@@ -724,21 +734,21 @@ fn may_hide_row(step: &Step, seek: &Seek) -> bool {
     }
 }
 
-/// No row has more records: its frames are a MiB or so.
+/// An upper bound on the records in one row, whose frames total about 1 MiB.
 const ROW_NUMBERS_MAX: u64 = 1 << 18;
-/// Frames that a read looks at in one step, of whatever stream: about a millisecond. One that needs more answers with what
-/// it has, or goes on in another step.
+/// The number of frames of any stream that a read scans in one step, which takes about a millisecond. A read that needs
+/// more replies with the records so far, or continues in another step.
 const LOOKS_MAX: u32 = 8192;
-/// Rows of tables that a read takes at once.
+/// The number of table rows that a read takes at once.
 const FOUND_MAX: usize = 16;
-/// Most bytes read at once.
+/// The maximum size of one log read.
 const PIECE_BYTES: u64 = 4 << 20;
-/// Bytes of the log that a batch of 1 MiB takes, with its frames' headers.
+/// The log bytes that a 1 MiB batch takes, including its frame headers.
 const BATCH_PIECE_BYTES: u64 = 5 << 18;
-/// Reads of so few records take small pieces.
+/// Reads of at most this many records fetch at most `FEW_BYTES` at once.
 const FEW_RECORDS: u64 = 32;
 const FEW_BYTES: u64 = 128 << 10;
-/// Spans closer together than this are read as one: a device spends about as long on a request of its own.
+/// Spans closer than this are read together, because reading the gap costs about as much as another disk request.
 const GAP_BYTES: u64 = 64 << 10;
-/// How far a planted bug walks on behind the last span.
+/// The distance that the planted bugs scan beyond the last span.
 const BEYOND_BYTES: u32 = 1 << 20;

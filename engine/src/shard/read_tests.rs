@@ -1,4 +1,4 @@
-//! What a read costs the shard: frames looked at, not time.
+//! Tests of the read path. The cost of a read is measured in frames scanned, not in time.
 
 use super::*;
 use crate::event::{Read, ReadLimits, ReadStart, StreamSpec};
@@ -6,7 +6,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::BLOCK_BYTES;
 use crate::shard::rig::*;
 
-/// How many frames the read of a whole stream looks at, at most in one step, and what it finds.
+/// Performs one read from `start`. Returns the number of frames scanned and of records returned.
 fn looks(rig: &mut Rig, stream: &str, start: u64) -> (u64, usize) {
     let before = rig.shard.stats.read_looks_total;
     let found = match rig.read(stream, ReadStart::SeqNum(start)) {
@@ -16,7 +16,7 @@ fn looks(rig: &mut Rig, stream: &str, start: u64) -> (u64, usize) {
     (rig.shard.stats.read_looks_total - before, found)
 }
 
-/// Appends so many small batches to a stream of others, many to an extent.
+/// Appends small batches to an unrelated stream, many per extent.
 fn crowd(rig: &mut Rig, batches: usize) {
     for i in 0..batches {
         rig.send(Op::Append(append_op("crowd", batch(&[b"x"]))));
@@ -47,7 +47,7 @@ fn a_read_of_one_record_does_not_look_at_what_others_wrote_behind_it() {
     }
 }
 
-/// What a search in memory counts; there is none in a piece from the device.
+/// Returns the scan cost of a search in the tail cache. A range read from disk needs no search.
 fn rig_search(cache_bytes_max: usize) -> u64 {
     if cache_bytes_max == 1 { 0 } else { 4 }
 }
@@ -58,7 +58,7 @@ fn a_read_of_a_busy_stream_looks_at_each_of_its_frames_once() {
     crowd(&mut rig, 900);
     let (looks, found) = looks(&mut rig, "crowd", 0);
     assert_eq!(found, 900);
-    assert!((900..1100).contains(&looks), "{looks}: extents that follow one another are not searched for");
+    assert!((900..1100).contains(&looks), "{looks}: consecutive extents need no search");
 }
 
 #[test]
@@ -67,12 +67,12 @@ fn records_that_lie_far_apart_are_read_in_several_steps() {
     for round in 0..10u64 {
         rig.append("sparse", &[b"a", b"b"]);
         crowd(&mut rig, 1800);
-        // Near enough for the entry before, so that the span has all of the crowd in it.
+        // This is close enough to extend the previous index entry, whose span then includes all the unrelated frames.
         rig.append("sparse", &[b"c"]);
         assert_eq!(rig.read_all("sparse", round * 3).len(), 3);
     }
     let (looks, found) = looks(&mut rig, "sparse", 0);
-    assert!(looks <= 8192 && (3..30).contains(&found), "{looks} looks found {found}");
+    assert!(looks <= 8192 && (3..30).contains(&found), "{looks} frames scanned, {found} records found");
     assert_eq!(rig.read_all("sparse", 0).len(), 30);
 }
 
@@ -82,7 +82,7 @@ fn a_span_with_more_frames_than_a_step_may_look_at_is_read_in_several() {
     for stream in ["1", "2", "3", "4", "5", "wide", "crowd"] {
         rig.append(stream, &[b"a"]);
     }
-    // Memory for the index is short: entries get wide.
+    // Low index memory makes the entries wide.
     rig.shard.config.index_bytes_max = 512;
     crowd(&mut rig, 9000);
     rig.append("wide", &[b"b"]);
@@ -92,10 +92,10 @@ fn a_span_with_more_frames_than_a_step_may_look_at_is_read_in_several() {
     let (many, found) = looks(&mut rig, "wide", 1);
     assert_eq!(found, 2);
     assert!(many > 8192, "{many}");
-    assert_eq!(rig.shard.stats.log_reads_total, reads_before + 1, "the device makes the rest a step of its own");
+    assert_eq!(rig.shard.stats.log_reads_total, reads_before + 1, "the rest is read from disk in a separate step");
     let (few, found) = looks(&mut rig, "wide", 2);
     assert_eq!(found, 1);
-    assert!(few < 10, "who follows begins at the newest frame: {few}");
+    assert!(few < 10, "a tailing read starts at the newest frame: {few}");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn from(stream: &str, seq_num: u64, limits: ReadLimits) -> Read {
     Read { target, create: None, start, clamp: false, may_follow: true, goes_on: true, limits }
 }
 
-/// Numbers of the records in an answer.
+/// Returns the sequence numbers of the records in a reply.
 fn numbers(reply: Reply) -> Vec<u64> {
     match reply {
         Reply::Read(read) => records_of(&read).into_iter().map(|(position, _)| position.seq_num).collect(),
@@ -128,13 +128,13 @@ fn numbers(reply: Reply) -> Vec<u64> {
     }
 }
 
-/// A stream with records 0 and 1, of which a session reads on, and that then ends as a chat does: with more, a trim of it all
-/// and a fence.
+/// Returns a shard with a stream whose records 0 and 1 a session has read. The stream then ends like a chat: with more
+/// records, a trim of everything, and a fence.
 fn ended_chat(cache_bytes_max: usize) -> Rig {
     let mut rig = rig(cache_bytes_max);
     rig.append("chat", &[b"0", b"1"]);
     assert_eq!(numbers(rig.ask(Op::Read(from("chat", 0, limits())))), [0, 1]);
-    // Each has an index entry of its own, since they are far apart in time.
+    // Each batch gets its own index entry, because they are far apart in time.
     for bodies in [&[b"2", b"3"][..], &[b"4"]] {
         rig.now.wall_ms += 40_000;
         rig.append("chat", &bodies.iter().map(|b| &b[..]).collect::<Vec<_>>());
@@ -153,16 +153,16 @@ fn a_trim_takes_nothing_from_a_reader_that_was_there() {
     for cache_bytes_max in [64 << 20, 1] {
         let mut rig = ended_chat(cache_bytes_max);
         assert_eq!(rig.shard.index_bytes, crate::stream::index::ENTRY_BYTES);
-        assert_eq!(rig.read_all("chat", 0).len(), 1, "whoever comes now sees the trim");
+        assert_eq!(rig.read_all("chat", 0).len(), 1, "a new reader sees the trim");
         assert_eq!(numbers(rig.ask(Op::Read(from("chat", 2, limits())))), [2, 3, 4, 5, 6]);
         let few = ReadLimits { count: Some(2), ..limits() };
         assert_eq!(numbers(rig.ask(Op::Read(from("chat", 3, few)))), [3, 4]);
-        // Further appends and trims leave it where it is.
+        // Further appends and trims do not affect the retained records.
         rig.append("chat", &[b"7"]);
         rig.ask(Op::Append(append_op("chat", command("trim", &8u64.to_be_bytes()))));
         assert_eq!(numbers(rig.ask(Op::Read(from("chat", 2, limits())))), [2, 3, 4, 5, 6, 7, 8]);
         rig.pass(10_001);
-        assert_eq!(numbers(rig.ask(Op::Read(from("chat", 2, limits())))), [8], "the grace is over");
+        assert_eq!(numbers(rig.ask(Op::Read(from("chat", 2, limits())))), [8], "the grace period has ended");
         assert_eq!((rig.shard.trimmed.next_us(), rig.shard.index_bytes), (None, crate::stream::index::ENTRY_BYTES));
     }
 }
@@ -172,7 +172,7 @@ fn a_reader_of_a_stream_that_is_being_created_was_there() {
     let mut rig = rig(64 << 20);
     let created = rig.send(Op::Read(Read { create: Some(spec()), ..from("chat", 0, limits()) }));
     rig.settle();
-    assert!(numbers(rig.replies.remove(&created).expect("it is there now")).is_empty());
+    assert!(numbers(rig.replies.remove(&created).expect("the stream was created")).is_empty());
     rig.append("chat", &[b"0", b"1"]);
     rig.now.wall_ms += 40_000;
     rig.append("chat", &[b"2"]);
@@ -199,11 +199,11 @@ fn what_is_kept_of_a_trim_gives_way_to_those_who_need_room() {
     rig.append("s", &[&vec![7; 900_000]]);
     rig.send(Op::Follow(crate::event::Follow { target: target("s"), from_seq_num: 1, limits: limits() }));
     rig.ask(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.trimmed.next_us().is_some(), "kept");
+    assert!(rig.shard.trimmed.next_us().is_some(), "the trimmed records are retained");
     while matches!(rig.append("s", &[&vec![7; 900_000]]), Reply::Appended(_)) {}
     assert_eq!((rig.shard.stats.trims_hastened_total, rig.shard.trimmed.next_us()), (1, None));
     rig.ask(Op::Append(append_op("s", command("trim", &(u64::MAX >> 1).to_be_bytes()))));
-    assert!(rig.shard.trimmed.next_us().is_none(), "a log that is short keeps nothing");
+    assert!(rig.shard.trimmed.next_us().is_none(), "nothing is retained while space is low");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn what_expires_ends_what_is_kept_of_a_trim_before_it() {
     let spec = StreamSpec { config: std::sync::Arc::new(config.resolve(&Default::default())), cipher: None };
     rig.ask(Op::EnsureStream { target: target("s"), spec });
     rig.pass(2000);
-    assert_eq!(numbers(rig.ask(Op::Read(from("s", 1, limits())))), [3], "what expired is gone for everybody");
+    assert_eq!(numbers(rig.ask(Op::Read(from("s", 1, limits())))), [3], "expired records get no grace period");
 }
 
 #[test]
@@ -244,20 +244,21 @@ fn what_leaves_memory_while_a_timestamp_is_looked_for_in_tables_is_found() {
     rig.held_reads = Some(Vec::new());
     let read = Read { start, ..from("s", 0, limits()) };
     let token = rig.send(Op::Read(read));
-    assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a block of the table is asked for");
+    assert_eq!(rig.held_reads.as_ref().map(Vec::len), Some(1), "a table block was requested");
     rig.leave_segment();
     rig.append("s", &[b"2"]);
     rig.do_held_reads();
-    let found = numbers(rig.replies.remove(&token).expect("answered"));
+    let found = numbers(rig.replies.remove(&token).expect("a reply was sent"));
     assert_eq!(found.first(), Some(&1), "{found:?}");
 }
 
-/// Bytes of another stream, whole in themselves, lie where a stream's first records were: what a device leaves that lost a write.
+/// Simulates a lost write: a valid frame of another stream lies where the stream's first records were.
 #[test]
 fn a_span_without_the_records_that_it_should_have_is_damage_and_no_endless_search() {
     let mut rig = rig(1);
     for body in [7; 3] {
-        // Each has an index entry of its own, since they are far apart in time, and a piece of the log has one of them.
+        // Each batch gets its own index entry, because they are far apart in time. One log read covers only one of
+        // them.
         rig.now.wall_ms += 40_000;
         rig.append("s", &[&vec![body; 200_000]]);
     }
@@ -272,10 +273,10 @@ fn a_span_without_the_records_that_it_should_have_is_damage_and_no_endless_searc
         file[at..at + FRAME_HEADER_BYTES].copy_from_slice(&stale);
     }
     let Reply::Failed(model::Failure::Corrupt(what)) = rig.ask(Op::Read(from("s", 0, few))) else {
-        panic!("records of another stream are no answer")
+        panic!("another stream's records must not be returned")
     };
-    assert!(what.contains("records of stream `s`") && what.contains("from 0 on are damaged"), "{what}");
-    assert_eq!(numbers(rig.ask(Op::Read(from("s", 1, few)))), [1], "the others are there");
+    assert!(what.contains("records of stream `s`") && what.contains("from sequence number 0 are corrupt"), "{what}");
+    assert_eq!(numbers(rig.ask(Op::Read(from("s", 1, few)))), [1], "the other records are readable");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! A shard from what its log and checkpoint say: load, have what is newer replayed, find the end, count what is in use.
+//! Crash recovery: loads the checkpoint and tables, replays the newer part of the log, finds the end of the log, and
+//! rebuilds the segment reference counts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,15 +31,15 @@ use crate::shard::{GROUPS_MAX, Recovered, RecoveryError, Shard, ShardConfig, Sha
 use crate::stream::index::ENTRY_BYTES;
 
 impl Shard {
-    /// Builds the shard from what its log and checkpoint say. A new log is an image without segments.
+    /// Recovers a shard from its log and checkpoint. An image without segments yields a new, empty shard.
     ///
     /// # Errors
-    /// When something that was durable is damaged.
+    /// Fails if durable data is corrupt or missing.
     pub fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, Recovered), RecoveryError> {
         Self::recover_with(config, image, None)
     }
 
-    /// `relisted` stands for the list of tables that is on the disk.
+    /// Recovers a shard, using `manifest_override` if given instead of the table list on disk.
     fn recover_with(
         mut config: ShardConfig,
         image: &dyn LogImage,
@@ -71,7 +72,7 @@ impl Shard {
             replayer.state.ends = Ends::new(applied, ends);
         }
         if !config.voters.is_sole() {
-            // Where the log before was overwritten nobody knows any more.
+            // It is unknown which earlier parts of the log were overwritten, so assume that any may have been.
             replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = from.end);
         }
         let (mut replayed, mut at, mut lost, mut cleaner) = (Vec::new(), from, None, Cleaner::default());
@@ -99,14 +100,14 @@ impl Shard {
                 lost = Some(what);
                 break end;
             }
-            // Other replicas have what is damaged, if the log goes on behind it.
+            // If the log continues after the corruption, other replicas have the corrupt entries.
             let Some(next) = resume(image, geometry, &damage) else { return Err(config.refuse(damage)) };
             if !config.voters.has_lost {
                 return Err(config.refuse_to_cut(damage));
             }
             lost.get_or_insert_with(|| format!("shard {}: {damage}", config.shard.0));
             replayer.forget();
-            // The checkpoint may have rows of what is damaged.
+            // The checkpoint may have rows that point into the corrupt range.
             let (first, last) = (geometry.segment(damage.behind), geometry.segment(next.end));
             (first.0..=last.0).for_each(|segment| cleaner.suspect(SegmentNo(segment), left));
             at = next;
@@ -114,7 +115,7 @@ impl Shard {
         replayer.hand_over(&segments);
         let damage = if at == from { Damage::None } else { Damage::Replayed };
         if damage == Damage::Replayed {
-            // Nothing that was there counts in a later start, either.
+            // Later recoveries must ignore everything written so far, too.
             at = end.log;
             replayer.state.groups.iter_mut().for_each(|group| group.overwritten_to = at.end);
         }
@@ -123,19 +124,21 @@ impl Shard {
         if let Some(contradiction) = replayer.contradiction.take() {
             return Err(config.refuse(contradiction));
         }
-        // A file gets its name only with its header, so where the log may go on a file without one is damage.
+        // A segment file is named only after its header is written. A missing header where the log may continue is
+        // therefore corruption.
         let last = geometry.segment(Lsn(end.log.end.0.saturating_sub(1)));
         let damaged = [last, SegmentNo(last.0 + 1)].into_iter().find(|s| named.contains(s) && !segments.contains(s));
         if let Some(SegmentNo(no)) = damaged.filter(|_| !config.accept_data_loss) {
             return Err(config.refuse_to_cut(format_args!(
-                "segment {no:016x}.seg does not begin with its header, and the log may go on in it"
+                "segment {no:016x}.seg does not begin with a valid header, and the log may continue in it"
             )));
         }
-        // A table is made once something behind its segment is durable.
+        // A segment gets its table only after a later extent is durable.
         let goes_on_in = geometry.segment(end.log.end);
         if goes_on_in <= left && left > SegmentNo(0) {
             return Err(config.refuse(format_args!(
-                "the log ends in segment {:016x}.seg, but went on behind {:016x}.seg: what is there is damaged",
+                "the log ends in segment {:016x}.seg, but the tables show that it continued past {:016x}.seg: \
+                 the later part is corrupt or missing",
                 goes_on_in.0, left.0
             )));
         }
@@ -207,17 +210,19 @@ pub(crate) const fn first_extent(geometry: Geometry) -> LogEnd {
     LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 }
 }
 
-/// What the copies of the checkpoint are good for.
+/// The result of loading the two copies of the checkpoint.
 #[derive(Default)]
 struct Found {
     loaded: Option<Loaded>,
     used: Option<CheckpointCopy>,
-    /// See [`Recovered::damaged_copy`].
+    /// See [`RecoverySummary::checkpoint_corruption`].
     damaged_copy: Option<String>,
 }
 
-/// Loads the newer copy of the checkpoint, or the other when it is damaged. Both have all there is to know: they are the same
-/// but after a crash between their taking effect, and then nothing was used again that the older one needs.
+/// Loads the newer checkpoint copy, or the other one if it is corrupt.
+///
+/// Either copy suffices. They differ only after a crash between their commits, and in that case no segment that the
+/// older copy needs has been recycled.
 fn load_checkpoint(
     config: &ShardConfig,
     image: &dyn LogImage,
@@ -238,7 +243,7 @@ fn load_checkpoint(
                     loaded.streams = other.streams;
                 }
                 let damaged_copy = damaged_copy.map(|what| {
-                    format!("shard {shard}: {what}; the {} copy of it was used, and made again", copy.name())
+                    format!("shard {shard}: {what}; recovered from the {} copy and rewrote the other", copy.name())
                 });
                 return Ok(Found { loaded: Some(loaded), used: Some(copy), damaged_copy });
             }
@@ -248,7 +253,7 @@ fn load_checkpoint(
     if let Some(what) = damaged_copy {
         return Err(config.refuse(what));
     }
-    // Without a checkpoint the log must be whole.
+    // Without a checkpoint, the log must start at its first segment.
     match segments.first() {
         None | Some(SegmentNo(1)) => Ok(Found::default()),
         Some(first) => Err(config
@@ -261,8 +266,9 @@ fn listed_tables(config: &ShardConfig, image: &dyn LogImage) -> Result<Manifest,
     Manifest::decode(bytes).map_err(|unreadable| config.refuse(format_args!("tables: {unreadable}")))
 }
 
-/// The tables of segments before this one, in which a log is cut: those behind tell of what is cut off, and what they told of the rest is in the
-/// log, behind the checkpoint. None when a table has rows of both.
+/// Returns the table list without the tables of `segment` and later, for a log that is truncated in `segment`. Those
+/// tables refer to discarded data, and their valid rows are rebuilt by replay. Returns `None` if a table covers
+/// segments on both sides.
 fn tables_before(manifest: &Manifest, segment: SegmentNo) -> Option<Manifest> {
     let behind = manifest.tables().iter().filter(|table| table.last_file.0 >= segment.0);
     let is_apart = behind.clone().all(|table| table.first_file.0 >= segment.0);
@@ -270,7 +276,7 @@ fn tables_before(manifest: &Manifest, segment: SegmentNo) -> Option<Manifest> {
     manifest.with(&edit).ok().filter(|_| is_apart)
 }
 
-/// Opens the tables that are listed, and looks whether all are that the checkpoint knows of.
+/// Opens the listed tables and checks that they cover every segment that the checkpoint lists as indexed.
 fn open_tables(
     config: &ShardConfig,
     image: &dyn LogImage,
@@ -280,7 +286,7 @@ fn open_tables(
     let covers = |segment: &SegmentNo| manifest.tables().iter().any(|table| table.files().contains(&FileId(segment.0)));
     if let Some(segment) = listed.keys().find(|segment| !covers(segment)) {
         return Err(
-            config.refuse(format_args!("no table is listed of segment {:016x}.seg, but there was one", segment.0))
+            config.refuse(format_args!("the table list has no table for segment {:016x}.seg, although the checkpoint shows that one existed", segment.0))
         );
     }
     let open = |info: &TableInfo| {
@@ -293,7 +299,7 @@ fn open_tables(
     Ok(set)
 }
 
-/// The segments that there are.
+/// Builds the segment manager from the existing segments.
 fn space_of(
     config: &ShardConfig,
     geometry: Geometry,
@@ -301,16 +307,17 @@ fn space_of(
     (replay_from, end): (SegmentNo, Lsn),
 ) -> Space {
     let current = segments.contains(&geometry.segment(end)).then(|| geometry.segment(end));
-    // A log that ends exactly with its segment goes on in the next.
+    // A log that ends exactly at a segment boundary continues in the next segment.
     let current =
         current.filter(|_| geometry.offset(end) != 0).unwrap_or(SegmentNo(geometry.segment(end).0.saturating_sub(1)));
     let written = segments.range(..=current).copied();
     let ready = (current.0 + 1..).map(SegmentNo).take_while(|s| segments.contains(s)).collect();
-    // A log without an extent has written nothing, so its first segment is ready rather than written.
+    // In a log without extents, the first segment is ready rather than written.
     Space::new(geometry, config.segments_max, replay_from, written, ready)
 }
 
-/// Counts what the indices retain, and proves that it is there. Returns the memory of all entries.
+/// Adds a segment reference for every in-memory index entry, and checks that the segment exists. Returns the memory
+/// used by the entries.
 fn retain_entries(
     config: &ShardConfig,
     state: &State,
@@ -329,7 +336,8 @@ fn retain_entries(
                 }
                 if !space.has(segment) {
                     return Err(config.refuse(format_args!(
-                        "segment {:016x}.seg is missing or damaged, but holds records of stream `{}` from {} on",
+                        "segment {:016x}.seg is missing or corrupt, but holds records of stream `{}` from \
+                         sequence number {}",
                         segment.0, stream.name, entry.first_seq_num
                     )));
                 }
@@ -341,8 +349,8 @@ fn retain_entries(
     Ok(index_bytes)
 }
 
-/// Counts what rows of tables retain, and proves that it is there: as the checkpoint counted it in the segments that it knows
-/// of, all rows in those whose tables are newer.
+/// Sets each indexed segment's count of live rows, and checks that the segment exists. Uses the checkpoint's counts
+/// where available, and counts all rows for newer tables.
 fn retain_rows(
     config: &ShardConfig,
     tables: &Tables,
@@ -353,7 +361,7 @@ fn retain_rows(
     for (segment, rows_count) in newer.chain(listed.iter().map(|(segment, rows)| (*segment, *rows))) {
         if !space.has(segment) {
             return Err(config.refuse(format_args!(
-                "segment {:016x}.seg is missing or damaged, but tables say that it holds records",
+                "segment {:016x}.seg is missing or corrupt, but the index tables show that it holds records",
                 segment.0
             )));
         }
@@ -362,10 +370,12 @@ fn retain_rows(
     Ok(())
 }
 
-/// Blocks of tables are kept in memory beside the entries, in one of so many parts of theirs.
+/// The table block cache gets the index memory limit divided by this, in addition to that limit.
 const TABLE_CACHE_PART: usize = 4;
-/// After so many epochs basins get their ids from another range of this size. A cut skips two such eras: so an id that a
-/// lost part of the log gave is never given again, which would show what other shards have of a lost basin under the name
-/// of a new one. The epoch, and so the range, is in the log with the first extent behind the cut.
+/// The number of epochs in an era. Each era assigns basin IDs from its own range of `ERA_BASINS` IDs.
+///
+/// Truncating the log skips two eras, so an ID from the discarded part is never reused. Reuse would expose the streams
+/// that other shards hold for a lost basin under the name of a new one. The epoch, and so the range, is persisted with
+/// the first extent after the truncation.
 const ERA_EPOCHS: u32 = EPOCHS_BEHIND_DAMAGE / 2;
 const ERA_BASINS: u64 = 1 << 40;

@@ -1,4 +1,4 @@
-//! Replay: what the log says behind its checkpoint is done again, by the same code as when it was written.
+//! Log replay: reapplies the entries after the checkpoint, through the same code that applied them originally.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
@@ -28,14 +28,14 @@ use crate::stream::catalog::generation_of;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::Stream;
 
-/// What is known of a group while its log is replayed. All else is in the state's group at the same position.
+/// The replay state of one group. The rest of its state is in [`State`]'s group with the same index.
 #[derive(Default)]
 struct Replayed {
     hard_state: HardState,
-    /// Operations that no entry covers yet, each with the place and length of its frame.
+    /// Operations that no entry covers yet, each with the offset and length of its frame.
     pending: Vec<(Staged, u32, u32)>,
-    /// Entries up to here are committed, as log and checkpoint say: they are applied. Those behind are held in the group's log
-    /// until its consensus has decided.
+    /// The commit index according to the log and the checkpoint. Entries up to it are applied. Later entries stay in
+    /// the group's log until Raft decides them.
     commit: u64,
 }
 
@@ -43,14 +43,14 @@ struct Replayed {
 pub(crate) struct Replayer {
     ids: Vec<GroupId>,
     voters: Voters,
-    /// The extents so far, where there are other replicas.
+    /// The positions of the replayed extents. Recorded only in a cluster.
     pub(crate) extents: VecDeque<LogEnd>,
     groups: Vec<Replayed>,
     pub(crate) state: State,
     indexing: Indexing,
-    /// What cannot be, if there is anything: the start is refused.
+    /// The first inconsistency found, if any. It makes recovery fail.
     pub(crate) contradiction: Option<String>,
-    /// See [`Replayer::forget`].
+    /// See [`Replayer::discard_after_checkpoint`].
     is_damaged: bool,
 }
 
@@ -86,14 +86,15 @@ impl Replayer {
                     (group.rows_to, group.is_partial, group.begins) = (row.end_index, row.is_partial, row.begins);
                 }
                 None => replayer.contradict(format!(
-                    "the checkpoint has group {}, which is not on this shard: it was written by another number of shards",
+                    "the checkpoint contains group {}, which is not on this shard: it was written with a \
+                     different number of shards",
                     row.id.0
                 )),
             }
         }
         for (group, applied_index, mut stream) in loaded.streams {
             stream.as_of = applied_index;
-            // The table of a segment may be newer than the row.
+            // A segment's table may be newer than this row.
             stream.index.leave(left, geometry);
             if let Some(at) = replayer.group(group) {
                 replayer.state.groups[at].agreed.catalog.place(stream);
@@ -125,17 +126,19 @@ impl Replayer {
         self.ids.binary_search(&id).ok()
     }
 
-    /// All groups of a shard promise something in its first extent. So a log with promises of some of the groups that are
-    /// expected here, or of others, was written by another number of shards.
+    /// Detects a log that was written with a different number of shards.
+    ///
+    /// Every group of a shard writes its hard state in the first extent, so a log with hard states for only some of the
+    /// expected groups has a different layout.
     pub(crate) fn compare_groups(&mut self) {
-        // One that only follows promises nothing before it is asked.
+        // In a cluster, a follower writes no hard state until it receives a message.
         if !self.voters.is_sole() {
             return;
         }
         let (new, old): (Vec<_>, Vec<_>) = self.ids.iter().zip(&self.groups).partition(|(_, g)| g.hard_state.term == 0);
         if let (Some((new, _)), Some(_), false) = (new.first(), old.first(), Mutation::ForeignGroupsTaken.is_on()) {
             let id = new.0;
-            self.contradict(format!("the log has nothing of group {id}: it was written by another number of shards"));
+            self.contradict(format!("the log contains nothing for group {id}: it was written with a different number of shards"));
         }
     }
 
@@ -159,7 +162,7 @@ impl Replayer {
         }
         let end = extent.header.end();
         for (at, replayed) in self.groups.iter_mut().enumerate().filter(|(_, replayed)| !replayed.pending.is_empty()) {
-            // Its leader was deposed before it had an entry for them.
+            // The leader was deposed before it wrote an entry for these frames.
             replayed.pending.clear();
             self.state.groups[at].overwritten_to = end;
         }
@@ -167,15 +170,15 @@ impl Replayer {
             let ExtentHeader { lsn, prev_lsn, prev_header_crc, epoch, .. } = extent.header;
             self.extents.push_back(LogEnd { end: lsn, prev_lsn, prev_header_crc, epoch });
         }
-        // Not before: a promise may speak of entries behind it in the extent that take the place of others. Where there are other leaders,
-        // it may speak of entries that come much later, in the place of what is here: those are applied at the end.
+        // Apply only after the whole extent, because a commit index may refer to later entries in the extent that
+        // overwrite others. In a cluster those entries may come much later, so everything is applied at the end.
         if self.voters.is_sole() {
             (0..self.groups.len()).for_each(|group| self.apply_committed(group));
         }
     }
 
-    /// The log is damaged, and other replicas have what was in it: nothing behind the checkpoint counts, since what is not applied may have been
-    /// overwritten where nobody can see it.
+    /// Discards everything after the checkpoint, because the log is corrupt and other replicas have the data. Unapplied
+    /// entries may have been overwritten within the corrupt range.
     pub(crate) fn forget(&mut self) {
         self.is_damaged = true;
         self.extents.clear();
@@ -199,14 +202,14 @@ impl Replayer {
                 replayed.hard_state = HardState { commit, ..if is_newer { promises } else { before } };
                 replayed.commit = replayed.commit.max(commit);
             }
-            // Only the table of its segment says what it is good for.
+            // A moved frame takes effect only through its segment's table.
             FrameKind::Moved => {}
             FrameKind::Unknown(_) => return None,
             FrameKind::Entry => {
                 let EntryPayload { term, index, descriptor } = EntryPayload::decode(payload).ok()?;
                 let (mut ops, mut spans, extent) = (Vec::new(), Spans::default(), Lsn(lsn.0 - offset as u64));
                 if let Some(Descriptor { frames_count, .. }) = descriptor {
-                    // Those before are a deposed leader's, who had no entry for them any more.
+                    // Any earlier frames belong to a deposed leader that wrote no entry for them.
                     let dead = replayed.pending.len().checked_sub(frames_count as usize)?;
                     if dead > 0 {
                         self.state.groups[group].overwritten_to = lsn;
@@ -224,33 +227,34 @@ impl Replayer {
         Some(())
     }
 
-    /// Takes an entry, whose frame is at `lsn`, into the log of its group. That it is durable here commits nothing.
+    /// Adds an entry, whose frame is at `lsn`, to its group's log. Local durability does not make it committed.
     fn entry(&mut self, at: usize, entry: LogEntry, lsn: Lsn) {
         let (group, id) = (&mut self.state.groups[at], self.ids[at].0);
         if group.is_partial || entry.lsn < group.begins {
-            // The replica that it is copied from has all of this.
+            // The snapshot's source has this entry.
             group.overwritten_to = lsn;
             return;
         }
         let ((last_index, last_term), applied_index) = (group.last(), group.applied_index);
         if !self.voters.is_sole() && entry.index <= applied_index && group.log.is_empty() {
-            // The checkpoint has it, or what took its place. Another replica may not.
+            // The checkpoint includes this entry or its replacement, but a follower may still need it.
             group.overwritten_to = lsn;
             return group.log.keep(&entry, self.voters.entries_kept);
         }
         if !self.voters.is_sole() && entry.term < group.applied_term {
-            // Another leader's entry had taken the place of this one when the checkpoint was made.
+            // Another leader had overwritten this entry before the checkpoint.
             group.overwritten_to = lsn;
             return;
         }
-        // Its leader is of a later term than all that is here, but has had the entry from an earlier one.
+        // In a cluster, an overwriting entry may have an older term: a new leader can resend an entry from an earlier
+        // one.
         let is_later = entry.term > last_term || !self.voters.is_sole();
         if entry.index <= last_index && is_later && entry.index > applied_index {
             group.overwrite(entry.index, lsn);
         } else if entry.index != last_index + 1 || entry.term < last_term {
             let LogEntry { index, term, .. } = entry;
             return self.contradict(format!(
-                "group {id} has entry {index} of term {term} behind entry {last_index} of term {last_term}"
+                "group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
             ));
         }
         let hard_state = &mut self.groups[at].hard_state;
@@ -258,7 +262,7 @@ impl Replayer {
         group.log.push(entry);
     }
 
-    /// Applies what is known to be committed.
+    /// Applies the entries that are known to be committed.
     fn apply_committed(&mut self, at: usize) {
         let commit = planted!(self.groups[at].commit, SuffixCommittedByRecovery => u64::MAX);
         while let Some(entry) = self.state.groups[at].log.take_up_to(commit) {
@@ -266,7 +270,7 @@ impl Replayer {
                 self.state.groups[at].log.keep(&entry, self.voters.entries_kept);
             }
             self.state.groups[at].advance(entry.index, entry.term);
-            // Of what was copied from another replica rows tell more than entries.
+            // After a snapshot, the rows may be newer than the entries.
             let is_exact = self.voters.is_sole() || self.state.groups[at].is_exact();
             self.state.ends.note(self.indexing.geometry.segment(entry.lsn), at, Some(entry.index).filter(|_| is_exact));
             for op in &entry.ops {
@@ -275,8 +279,8 @@ impl Replayer {
         }
     }
 
-    /// Hands the consensus of each group the log that was found, and applies what that takes for committed. All of it is synced
-    /// before the shard starts ([`Recovered::replayed`]), and nobody hears of any of it before.
+    /// Creates each group's Raft replica from the replayed log, and applies the entries that it considers committed.
+    /// Nothing is visible externally before the driver has synced the replayed segments (`RecoverySummary::replayed`).
     pub(crate) fn hand_over(&mut self, segments: &BTreeSet<SegmentNo>) {
         for at in 0..self.groups.len() {
             if !self.voters.is_sole() {
@@ -294,7 +298,7 @@ impl Replayer {
             replica.restored_durable();
             while let Some(output) = replica.poll() {
                 let Output::Committed(commit) = output else {
-                    unreachable!("{output:?} of a replica that does not lead")
+                    unreachable!("unexpected {output:?} from a replica that does not lead")
                 };
                 self.groups[at].commit = self.groups[at].commit.max(commit);
             }
@@ -306,8 +310,11 @@ impl Replayer {
         }
     }
 
-    /// A segment is used again only when nobody needs it. So where the index still has records in one that is gone, the entry that took
-    /// them was applied before, and all up to it are committed, though no promise says so.
+    /// Infers commits from recycled segments.
+    ///
+    /// A segment is recycled only when nothing refers to it. If the index still points into a missing segment, the
+    /// entry that removed those records was applied before the crash. All entries up to it are therefore committed,
+    /// even if no hard state records that.
     fn commit_what_made_room(&mut self, at: usize, segments: &BTreeSet<SegmentNo>) {
         let geometry = self.indexing.geometry;
         let lacks = |stream: &Stream| {
@@ -339,11 +346,11 @@ impl Replayer {
             Staged::Control(op, _) => drop(self.state.apply_control(group, index, op)),
         }
         while self.state.take_out(usize::MAX).is_some() {
-            // What a drop began is done before anything takes the places of those streams.
+            // Finish a basin drop before later operations reuse the slots of its streams.
         }
     }
 
-    /// Cuts the log before the damage if the settings accept that, else refuses.
+    /// Truncates the log before the corruption if the settings accept data loss, and fails otherwise.
     pub(crate) fn accept(
         &mut self,
         config: &ShardConfig,
@@ -359,7 +366,7 @@ impl Replayer {
             names.push(name.map_or_else(|| format!("stream id {}", id.0), |name| format!("`{name}`")));
         }
         if names.is_empty() {
-            text.push_str("; its streams cannot be told");
+            text.push_str("; the affected streams cannot be determined");
         } else {
             let _ = write!(text, "; it holds records of {}", names.join(", "));
         }
@@ -367,7 +374,7 @@ impl Replayer {
             return Err(config.refuse_to_cut(text));
         }
         let cut = CutImage { image, geometry, end: damage.behind };
-        // What was visited was applied; only the end is still to be found, with nothing behind it.
+        // Everything before the corruption is already applied. Scan again only to find the end of the truncated log.
         let end = scan(&cut, geometry, from, Lsn(0), |_: ProvedExtent<'_>| {});
         let mut end = end.map_err(|again| config.refuse_to_cut(again))?;
         end.log.epoch = end.log.epoch.saturating_add(EPOCHS_BEHIND_DAMAGE);
@@ -380,8 +387,8 @@ impl Replayer {
             group.replica = Replica::sole(restored);
         }
         for group in &mut self.state.groups {
-            // Nothing is replayed again: numbers of entries may even be given anew behind a cut. But of other replicas some may come that
-            // a copied row has already.
+            // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
+            // truncation. Keep them if peers may still send entries that a snapshot row already reflects.
             if self.voters.is_sole() || group.rows_to.max(group.basins_to) <= group.applied_index {
                 group.agreed.catalog.forget_ages();
                 (group.rows_to, group.basins_to) = (0, 0);
@@ -392,14 +399,14 @@ impl Replayer {
 }
 
 impl Group {
-    /// Whether an operation of the entry `index` is still to be done: rows may be newer than what is applied, since checkpoints are
-    /// written, and other replicas copied, while entries are applied.
+    /// Returns true if an operation of entry `index` still has to be applied. Rows may be newer than the applied index,
+    /// because checkpoints and snapshots are taken while entries are being applied.
     ///
     /// # Errors
-    /// When it cannot be done to what is there.
+    /// Fails if the operation is inconsistent with the current state.
     pub(crate) fn wants(&self, index: u64, op: &Staged) -> Result<bool, String> {
         let stream = match op {
-            // What the tier has is as old as the group, and an origin changes nothing.
+            // The chunk list is exact at the applied index, and an origin changes no state.
             Staged::Control(ControlOp::ChangeChunks { .. } | ControlOp::Origin { .. }, _) => return Ok(true),
             Staged::Batch(op, ..) => Some(op.stream),
             Staged::Control(op, _) => op.stream(),
@@ -413,7 +420,7 @@ impl Group {
     fn wants_of_stream(&self, index: u64, id: StreamId, op: &Staged) -> Result<bool, String> {
         let creates = matches!(op, Staged::Control(ControlOp::CreateStream { .. }, _));
         let catalog = &self.agreed.catalog;
-        // One whose basin is gone has no place, though it be not taken out here yet.
+        // A stream of a deleted basin does not hold its slot, even if it has not been removed here yet.
         match catalog.at_place_of(id).filter(|stream| stream.id == id || !catalog.is_leaving(stream.basin)) {
             Some(stream) if stream.id == id => {
                 let next = stream.tail.seq_num;
@@ -421,23 +428,23 @@ impl Group {
                 match op {
                     Staged::Batch(op, ..) if applies && op.first.seq_num != next => {
                         let (name, first) = (&stream.name, op.first.seq_num);
-                        Err(format!("stream `{name}` has record {first} behind record {next}"))
+                        Err(format!("stream `{name}` has a batch at sequence number {first}, but its tail is {next}"))
                     }
                     Staged::Batch(..) | Staged::Control(..) => Ok(applies),
                 }
             }
-            // Its name was given to a later stream, whose row was written after this one was gone.
+            // A later stream has this name, and its row was written after this stream was deleted.
             None if self.is_superseded(id, op) => Ok(false),
-            // The place is free, or was given to a later stream before its row was written.
+            // The slot is free, or was given to a later stream before that stream's row was written.
             None if creates => Ok(true),
             Some(_) | None if index <= self.rows_to && !Mutation::GoneStreamRefused.is_on() => Ok(false),
             Some(_) | None => {
-                Err(format!("group {} has an operation on stream {}, which is not there", self.id.0, id.0))
+                Err(format!("group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
             }
         }
     }
 
-    /// Whether a creation is of a name that a later stream has by now.
+    /// Returns true if `op` creates a stream whose name already belongs to a later stream.
     fn is_superseded(&self, id: StreamId, op: &Staged) -> bool {
         let Staged::Control(ControlOp::CreateStream { basin, name, .. }, _) = op else { return false };
         let holder = self.agreed.catalog.find(*basin, name);
@@ -455,7 +462,7 @@ impl Replayed {
     }
 }
 
-/// A log image that ends before a place.
+/// A log image truncated at an LSN.
 struct CutImage<'a> {
     image: &'a dyn LogImage,
     geometry: Geometry,
@@ -490,7 +497,7 @@ impl LogImage for CutImage<'_> {
     }
 }
 
-/// What a frame does to the state of its group; `None` when that is nothing, or cannot be read.
+/// Decodes the operation in a frame. Returns `None` if the frame holds no operation or cannot be decoded.
 pub(crate) fn op_of(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<Staged> {
     match frame.kind {
         FrameKind::Batch => {
@@ -501,8 +508,8 @@ pub(crate) fn op_of(frame: &FrameHeader, payload: &[u8], offset: usize) -> Optio
     }
 }
 
-/// What the frame of a batch says; `None` when header and payload contradict each other, or when it has what only a later
-/// program takes care of, as a producer's numbers.
+/// Decodes a batch frame. Returns `None` if the header and payload are inconsistent, or if the frame uses a feature of
+/// a newer version, such as producer sequence numbers.
 pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Option<BatchOp> {
     let is_known = frame.is_plain() || frame.is_tiered() || frame.is_gap();
     let end_seq_num = frame.first_seq_num.checked_add(frame.numbers_count.into()).filter(|_| is_known)?;
@@ -525,11 +532,11 @@ pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Op
     })
 }
 
-/// Said of a frame that proves right and means nothing here.
-const UNKNOWN: &str = "this version does not know what it is: a later one wrote it, and reads it";
-/// Index windows at recovery: as small as live ones are at first.
+/// The message for an intact frame that this version cannot interpret.
+const UNKNOWN: &str = "this version does not know how to read it: a newer version of Millrace wrote it, so run that version";
+/// The span of an index entry during replay. It equals the initial span in normal operation.
 const REPLAY_WINDOW_BYTES: u32 = 256 << 10;
-/// Extents that lie behind a cut must never be taken for a continuation, whatever epoch they have.
+/// The number of epochs skipped at a truncation, so that no discarded extent can pass as a continuation of the log.
 pub(crate) const EPOCHS_BEHIND_DAMAGE: u32 = 1000;
 
 #[cfg(test)]
@@ -567,7 +574,7 @@ mod tests {
             replay: LogEnd { end: Lsn(0), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 },
             durable_lsn: Lsn(0),
             cold: ColdSegments { left: SegmentNo(0), rows: BTreeMap::new() },
-            groups: vec![row.expect("as it was written")],
+            groups: vec![row.expect("the row round-trips")],
             streams,
             basins: vec![],
             basins_index: 0,
@@ -586,7 +593,7 @@ mod tests {
     }
 
     fn holder(replayer: &Replayer, name: &str) -> Option<u64> {
-        let at = replayer.group(GroupId(1)).expect("ours");
+        let at = replayer.group(GroupId(1)).expect("the group is on this shard");
         let id =
             replayer.state.groups[at].agreed.catalog.find(BasinId(1), &StreamName::try_from(name).expect("valid"))?;
         Some(id.0 >> 32)
@@ -605,7 +612,7 @@ mod tests {
     #[test]
     fn a_creation_whose_name_a_later_row_has_is_passed_over_with_all_that_follows() {
         let mut replayer = replayer(vec![(150, stream(7, 900, "a"))]);
-        let at = replayer.group(GroupId(1)).expect("ours");
+        let at = replayer.group(GroupId(1)).expect("the group is on this shard");
         let gone = stream(4, 5, "a");
         replayer.apply(at, 110, Lsn(1), &creation(&gone));
         replayer.apply(at, 120, Lsn(2), &Staged::Control(ControlOp::PurgeStream { id: gone.id }, None));
@@ -615,8 +622,8 @@ mod tests {
     #[test]
     fn a_stream_is_made_in_the_place_of_one_whose_basin_is_gone() {
         let mut replayer = replayer(vec![(100, stream(3, 5, "a")), (150, stream(7, 900, "b"))]);
-        let at = replayer.group(GroupId(1)).expect("ours");
-        // As behind a copy, where nobody waits until its streams are taken out.
+        let at = replayer.group(GroupId(1)).expect("the group is on this shard");
+        // As after a snapshot, where the basin's streams are not removed immediately.
         replayer.state.apply_control(at, 110, &ControlOp::DropBasin { basin: BasinId(1) });
         let mut next = stream(4, 5, "c");
         next.basin = BasinId(2);
@@ -626,7 +633,7 @@ mod tests {
     #[test]
     fn what_the_log_has_of_a_group_from_before_it_was_copied_counts_for_nothing() {
         let mut replayer = replayer(vec![]);
-        let at = replayer.group(GroupId(1)).expect("ours");
+        let at = replayer.group(GroupId(1)).expect("the group is on this shard");
         let mut last_behind = |lsn: u64| {
             let (lsn, spans, ops) = (Lsn(lsn), Spans::default(), Vec::new());
             let entry =

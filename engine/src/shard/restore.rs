@@ -1,8 +1,11 @@
-//! A log made anew from what the tier has: catalogs say which streams there are, chunks have their records. Nothing is copied: what is made is a
-//! checkpoint whose records are all in the tier, and the log goes on behind it.
+//! Disaster recovery: rebuilds a shard's log from the tier.
 //!
-//! A chunk has records of entries that were applied, whoever stored it and whether its group heard of it or not. So all that are whole count,
-//! up to the first gap of a stream (see `adopt`).
+//! Catalogs list the streams and chunks hold their records. No records are copied. The result is a checkpoint whose
+//! records are all in the tier, and a log that continues after it.
+//!
+//! A chunk contains only records of applied entries, regardless of which node uploaded it and whether its group
+//! recorded the upload. Every intact chunk is therefore used, up to the first gap in each stream (see `adopt`). See ADR
+//! 0023 and ADR 0035.
 
 mod adopt;
 mod gaps;
@@ -36,28 +39,31 @@ use crate::stream::state::{Life, Stream};
 /// The files of a shard's log.
 #[derive(Debug)]
 pub struct RestoredLog {
-    /// Both copies of the checkpoint.
+    /// The contents of both checkpoint copies.
     pub checkpoint: Bytes,
-    /// The table of where records are, unless there are none.
+    /// The index table that locates the records, or `None` if there are no records.
     pub table: Option<(TableId, Vec<u8>)>,
-    /// The list of tables.
+    /// The encoded table list.
     pub tables: Vec<u8>,
-    /// The segments in which the log goes on, and how the file of each begins. The rest of it is zeros.
+    /// The segments in which the log continues, each with the initial bytes of its file. The rest of each file is
+    /// zeros.
     pub segments: Vec<(SegmentNo, Bytes)>,
 }
 
-/// A stream that was made again.
+/// The report on a restored stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoredStream {
-    /// Its name.
+    /// The stream's name.
     pub name: String,
-    /// Where it ends now.
+    /// The end of the restored records.
     pub tail: Position,
-    /// Where it ended when the catalog was written: what lies between was not in the tier.
+    /// The tail recorded in the catalog. Records between `tail` and this were not in the tier.
     pub was: u64,
-    /// Records before that end whose chunk is missing or damaged. They keep their numbers, and reading them fails.
+    /// The number of records before the tail whose chunk is missing or corrupt. They keep their sequence numbers, and
+    /// reading them fails.
     pub lost: u64,
-    /// Records that it may have had, and of which the tier has none: they had expired, or had not come there.
+    /// The number of records that the stream may have had, if the tier has none of them because they had expired or
+    /// were never uploaded.
     pub absent: u64,
     /// The end of the records that are in the tier but follow an unfinished upload, and are therefore not restored.
     pub abandoned_end: Option<u64>,
@@ -65,10 +71,11 @@ pub struct RestoredStream {
     pub arrived_s: u32,
 }
 
-/// The basins of streams that were noted: their own catalog may be older. Of those that had the same name the last one.
+/// Returns the basins of the streams in the groups' notes, which may be newer than the metadata catalog. If several
+/// basins had the same name, returns the latest.
 ///
 /// # Errors
-/// When a note is damaged.
+/// Fails if a note is corrupt.
 pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     let mut basins = BTreeMap::new();
     for group in groups {
@@ -81,11 +88,13 @@ pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     Ok(by_name.into_values().collect())
 }
 
-/// Makes the log of a shard that has these groups, all of its own. `noted` are the basins of streams in any group. Each stream goes on so many numbers
-/// behind the last that it is known to have had. Returns its streams as well.
+/// Builds the log of a shard from all of its groups, and reports on the restored streams.
+///
+/// `noted` lists the basins from the notes of all groups. Each stream continues `skipped` sequence numbers after the
+/// last one that it is known to have used.
 ///
 /// # Errors
-/// When a catalog is damaged.
+/// Fails if a catalog is corrupt.
 pub fn restore(
     config: &ShardConfig,
     groups: Vec<TieredGroup>,
@@ -93,7 +102,7 @@ pub fn restore(
     skipped: u32,
 ) -> Result<(RestoredLog, Vec<RestoredStream>), String> {
     let geometry = Geometry { segment_bytes: config.segment_bytes };
-    // Chunks stand for the segments that the log has let go of, in the order of time.
+    // Each chunk is represented as an evicted segment, numbered in time order.
     let mut chunks: Vec<_> =
         groups.iter().flat_map(|group| all_chunks(group).map(|c| (c.arrived_s, group.id, c.id))).collect();
     chunks.sort_unstable();
@@ -119,16 +128,16 @@ pub fn restore(
         let row = match came.group {
             Some(row) => row,
             None if catalog.is_none() => GroupRow::new(id),
-            None => return Err(format!("the catalog of group {} is another one's", id.0)),
+            None => return Err(format!("the catalog of group {} belongs to a different group", id.0)),
         };
         let mut rows = came.rows;
         for note in &notes {
-            // What the catalog does not have, and was noted before it was begun, is gone.
+            // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
             rows.extend(came_of(id, note)?.rows.into_iter().filter(|(age, _)| *age > row.applied_index));
         }
-        // Rows are of different ages: the group goes on behind the last of them.
+        // Rows are current to different entries, so the group continues after the latest.
         let index = rows.iter().map(|(age, _)| *age).chain([row.applied_index]).max().unwrap_or(0);
-        // Streams that no catalog has may have records in chunks: no new one may be taken for them.
+        // Chunks may hold records of streams that are in no catalog. New streams must not reuse their IDs.
         let with_records = chunks.iter().flat_map(|(_, rows)| rows).map(|row| row.key.stream);
         let generations = rows.iter().map(|(_, stream)| stream.id).chain(with_records).map(generation_of);
         let generation = generations.chain([row.generation]).max().unwrap_or(0).saturating_add(GENERATIONS_BEHIND);
@@ -143,14 +152,14 @@ pub fn restore(
                 catalog.as_deref().and_then(|catalog| catalog::open(catalog).ok()).map_or(&[], |(_, pieces)| pieces),
                 &mut rest,
             );
-            // Basins that only notes have; their own settings are those of any. One that was made after another of its name had gone takes its place: it
-            // comes behind that.
+            // Add the basins that appear only in notes, with default settings. A basin that reuses the name of a
+            // deleted one is written after it and so replaces it.
             let known = came.known_basin_id.unwrap_or(0);
             let is_new = |info: &&BasinInfo| {
                 let is_older = |there: &BasinInfo| there.id < info.id || there.name != info.name;
                 info.id.0 > known && came.basins.iter().all(|(there, _)| is_older(there))
             };
-            // Groups may have streams of basins that nobody knows any more: no new one may be taken for them.
+            // Groups may hold streams of unknown basins. New basins must not reuse their IDs.
             let last_id = noted.iter().map(|info| info.id.0).chain([came.last_basin_id]).max().unwrap_or(0);
             let basins = basins_payload((index, last_id + BASINS_BEHIND), noted.iter().filter(is_new));
             rest.push(PieceKind::Basins, basins);
@@ -196,7 +205,7 @@ pub fn restore(
         }
         pieces.end(&mut rest);
         gaps.put(id, (term, index), &skips);
-        // What another one has as well is not needed.
+        // Drop the chunks whose records are all in other chunks.
         all.retain(|chunk| elsewhere.contains_key(&SegmentNo(numbers[&(id, chunk.id)])));
         all.sort_unstable_by_key(|chunk| (chunk.arrived_s, chunk.id));
         put_tiered(&mut file, id, index, &all);
@@ -209,18 +218,18 @@ pub fn restore(
     let table = table.finish();
     let add = table.iter().map(|table| table.info).collect();
     let manifest = Manifest::default().with(&Edit { add, remove: Vec::new() });
-    let tables = manifest.map_err(|_| "the table of all records contradicts itself".to_owned())?.encode();
+    let tables = manifest.map_err(|_| "cannot build the table list: the restored index table is inconsistent".to_owned())?.encode();
     let table = table.map(|table| (table.info.id, [blocks, table.bytes].concat()));
     Ok((RestoredLog { checkpoint, table, tables, segments: gaps.finish() }, restored))
 }
 
 fn came_of(id: GroupId, catalog: &[u8]) -> Result<Came, String> {
-    let damaged = |_| format!("the catalog of group {} is damaged, or of a newer version", id.0);
+    let damaged = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
     let (_, pieces) = catalog::open(catalog).map_err(damaged)?;
     Came::of(pieces, id).map_err(damaged)
 }
 
-/// Of rows of different ages the newest of each stream, and of streams that had the same place or name the last one.
+/// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.
 fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
     rows.sort_unstable_by_key(|(age, stream)| Reverse((generation_of(stream.id), *age)));
     let (mut places, mut names) = (BTreeSet::new(), BTreeSet::new());
@@ -228,7 +237,7 @@ fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
     rows.sort_unstable_by_key(|(_, stream)| stream.id);
 }
 
-/// Basins and access tokens go on as they are.
+/// Copies the basin and access token pieces unchanged.
 fn pass_on(pieces: &[u8], to: &mut Pieces) {
     let mut r = Reader::new(pieces);
     while let Ok((kind, payload)) = next_piece(&mut r) {
@@ -240,7 +249,8 @@ fn pass_on(pieces: &[u8], to: &mut Pieces) {
     }
 }
 
-/// Where a row is whose chunk has this number. Nobody looks there, and a chunk may be larger than a segment.
+/// Returns the nominal location of a row in the chunk with this number. The offset is never read, and is fixed because
+/// a chunk may be larger than a segment.
 const fn place_in(number: u64) -> Place {
     Place { file: FileId(number), offset: BLOCK_BYTES as u64 }
 }
@@ -270,7 +280,8 @@ fn rows_by_stream(
     found
 }
 
-/// Lets a stream go on so many numbers behind those that it had, or is known to have had. Returns what it leaves out behind its records, if it has any.
+/// Advances a stream `skipped` sequence numbers past the last one that it is known to have used. Returns the gap to
+/// write after its records, or `None` if it has no records.
 fn skip(stream: &mut Stream, was: u64, skipped: u32) -> Option<(StreamId, Position, Position)> {
     let first = stream.tail;
     let end = was.max(first.seq_num).saturating_add(skipped.into());
@@ -282,7 +293,7 @@ fn skip(stream: &mut Stream, was: u64, skipped: u32) -> Option<(StreamId, Positi
     None
 }
 
-/// Rows of streams, some in each piece.
+/// Encodes stream rows into checkpoint pieces of bounded size.
 struct Rows {
     group: GroupId,
     index: u64,
@@ -311,10 +322,12 @@ impl Rows {
     }
 }
 
-/// Numbers that a stream may leave out at once: with records behind them in one row they are no more than a frame can have.
+/// The maximum number of sequence numbers that a stream skips at once. The gap and the following records in the same
+/// row must fit a frame's count.
 pub const SKIPPED_MAX: u32 = 1 << 31;
-/// More streams than a group can have got since its last catalog.
+/// The number of stream generations skipped. It exceeds the streams that a group can have created since its last
+/// catalog.
 const GENERATIONS_BEHIND: u32 = 1 << 21;
-/// More basins than can have been made since.
+/// The number of basin IDs skipped. It exceeds the basins that can have been created since the last catalog.
 const BASINS_BEHIND: u64 = 1 << 32;
 const PIECE_BYTES: usize = 64 << 10;

@@ -1,4 +1,5 @@
-//! A driver for tests: disks in memory that a crash may leave with any subset of what was in flight.
+//! The test harness: a synchronous driver with an in-memory disk, on which a crash may persist any subset of the writes
+//! in flight.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +17,18 @@ use crate::log::tables::build;
 use crate::log::{Lsn, SegmentNo};
 use crate::shard::{CheckpointCopy, LogImage, Recovered, RecoveryError, Shard, ShardConfig};
 
-/// What is on stable storage.
+/// The contents of stable storage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     pub(crate) segments: BTreeMap<SegmentNo, Vec<u8>>,
     pub(crate) checkpoint: Option<Vec<u8>>,
-    /// Nobody but a test writes it.
+    /// The second checkpoint copy. The harness never writes it; only tests do.
     pub(crate) second_checkpoint: Option<Vec<u8>>,
     pub(crate) list: Option<Vec<u8>>,
     pub(crate) tables: BTreeMap<TableId, Vec<u8>>,
-    /// Elsewhere, but no crash takes anything from it either.
+    /// The tier, which also survives crashes.
     pub(crate) tier: tiering::Memory,
-    /// Beside it. The last of each group, while it is written, too.
+    /// The latest catalog of each group in the tier, possibly incomplete.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
     /// The term up to which an operator has confirmed restores.
@@ -97,7 +98,7 @@ impl Disk {
     }
 }
 
-/// A write that was asked for and has not ended.
+/// An extent write in flight.
 #[derive(Debug, Clone)]
 pub(crate) struct Write {
     pub(crate) lsn: Lsn,
@@ -113,26 +114,26 @@ pub(crate) struct Rig {
     pub(crate) writes: Vec<Write>,
     pub(crate) replies: BTreeMap<u64, Reply>,
     pub(crate) no_space: bool,
-    /// A checkpoint that is begun never gets further.
+    /// If true, a checkpoint that starts never completes.
     pub(crate) no_checkpoints: bool,
-    /// Tables cannot be opened.
+    /// If true, table reads fail for lack of file descriptors.
     pub(crate) no_descriptors: bool,
-    /// A segment that the device cannot read any more.
+    /// A segment whose reads fail with a device error.
     pub(crate) lost: Option<SegmentNo>,
-    /// Lists of tables get their name, and are said to have failed.
+    /// If true, a table list is persisted but its write is reported as failed.
     pub(crate) no_list_syncs: bool,
-    /// Work on tables that is not done while this is `Some`.
+    /// While `Some`, table jobs are queued here instead of executed.
     pub(crate) held_jobs: Option<Vec<TableJob>>,
-    /// Reads of tables are held back, too, as long as there is a list of them.
+    /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
-    /// The tier takes nothing.
+    /// If true, uploads to the tier fail.
     pub(crate) tier_is_away: bool,
     pub(crate) packing: tiering::Packing,
-    /// Of the log, read to make chunks.
+    /// Log bytes read to build chunks.
     pub(crate) cut_bytes: u64,
-    /// And for all else.
+    /// Log bytes read for all other purposes.
     pub(crate) read_bytes: u64,
-    /// What other replicas were told.
+    /// The messages sent to other replicas.
     pub(crate) to_peers: Vec<(ReplicaId, GroupId, PeerMessage, Vec<u8>)>,
     known: tiering::Known,
     making: Option<Vec<u8>>,
@@ -267,7 +268,7 @@ impl Rig {
     }
 
     pub(crate) fn step(&mut self, event: Event) {
-        // As drivers do, though they let some of these come together.
+        // Real drivers also end a burst after peer messages, though they may batch several.
         let is_burst = matches!(event, Event::Peer { .. });
         let mut effects = Effects::default();
         let looks = self.shard.stats.read_looks_total;
@@ -285,13 +286,13 @@ impl Rig {
 
     pub(crate) fn carry(&mut self, effects: &mut Effects) {
         let effects: Vec<Effect> = effects.drain().collect();
-        // What is answered here at once sets the timer anew: that comes later.
+        // Set the timer first, because effects that complete synchronously below may set it again.
         let timers =
             effects.iter().filter_map(|e| if let Effect::SetTimer { at_us } = e { Some(*at_us) } else { None });
         self.timer_us = timers.last().or(self.timer_us);
         for effect in effects {
             match effect {
-                Effect::Reply { to, reply } => assert!(self.replies.insert(to.token, reply).is_none(), "answered once"),
+                Effect::Reply { to, reply } => assert!(self.replies.insert(to.token, reply).is_none(), "a request gets one reply"),
                 Effect::Publish(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } => {}
                 Effect::WriteExtent { lsn, segment, offset, bytes } => {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
@@ -310,13 +311,13 @@ impl Rig {
                     self.step(Event::LogRead { id, result });
                 }
                 Effect::ReadTable { .. } if self.held_reads.is_some() => {
-                    self.held_reads.as_mut().expect("just seen").push(effect);
+                    self.held_reads.as_mut().expect("checked by the guard").push(effect);
                 }
                 Effect::ReadTable { id, table, offset, len } => {
                     let bytes = self.disk.tables[&table][offset as usize..][..len as usize].to_vec();
                     self.step(Event::LogRead { id, result: Ok(bytes.into()) });
                 }
-                Effect::Table(job) if self.held_jobs.is_some() => self.held_jobs.as_mut().expect("just seen").push(job),
+                Effect::Table(job) if self.held_jobs.is_some() => self.held_jobs.as_mut().expect("checked by the guard").push(job),
                 Effect::Table(job) => {
                     let is_lost = self.no_list_syncs && matches!(job, TableJob::List(_));
                     let done = self.disk.perform(job, &mut self.rows);
@@ -359,7 +360,7 @@ impl Rig {
             TierJob::Know(group, change) => self.known.apply(group, change),
             TierJob::Delete(group, chunks) => chunks.iter().for_each(|chunk| self.disk.tier.delete(group, *chunk)),
             TierJob::Look(group, chunk, after) => {
-                let looked = self.disk.tier.streams_of((group, &chunk), after, 2).expect("it is there");
+                let looked = self.disk.tier.streams_of((group, &chunk), after, 2).expect("the chunk exists");
                 let looked = Looked { streams: looked.0, has_more: looked.1 };
                 self.step(Event::Tier(TierDone::Looked(Ok(looked))));
             }
@@ -381,10 +382,10 @@ impl Rig {
             }
             TierJob::Merge(merge) => {
                 let whole = |chunk: &tiering::Chunk| {
-                    self.disk.tier.part(merge.group, chunk.id, 0..chunk.bytes).expect("it is there")
+                    self.disk.tier.part(merge.group, chunk.id, 0..chunk.bytes).expect("the chunk exists")
                 };
                 let objects: Vec<_> = merge.chunks.iter().map(whole).collect();
-                let (chunk, object) = merge.perform(self.packing.compression, objects).expect("nothing is damaged");
+                let (chunk, object) = merge.perform(self.packing.compression, objects).expect("the chunks are intact");
                 self.disk.tier.put(merge.group, merge.id, object);
                 self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
             }
@@ -416,7 +417,7 @@ impl Rig {
                         self.cut_bytes += len as u64;
                         Ok(Some(segments[&cut.segment][offset as usize..][..len].to_vec().into()))
                     };
-                    let (stored, object) = cut.perform(self.packing, block, log).expect("nothing is damaged");
+                    let (stored, object) = cut.perform(self.packing, block, log).expect("the segment is intact");
                     if stored.chunk.is_some() {
                         tier.put(cut.group, cut.id, object);
                     }
@@ -430,7 +431,7 @@ impl Rig {
         }
     }
 
-    /// Ends the write at this position of `writes`.
+    /// Completes the write at this position of `writes`.
     pub(crate) fn end_write(&mut self, at: usize) {
         let write = self.writes.remove(at);
         let file = self.disk.segments.get_mut(&write.segment).expect("prepared");
@@ -438,7 +439,7 @@ impl Rig {
         self.step(Event::ExtentDurable { lsn: write.lsn });
     }
 
-    /// Does the work on tables that was held back, and all that comes.
+    /// Executes the held table jobs and all that follow from them.
     pub(crate) fn do_held_jobs(&mut self) {
         for job in self.held_jobs.take().unwrap_or_default() {
             let mut effects = Effects::default();
@@ -448,7 +449,7 @@ impl Rig {
         self.settle();
     }
 
-    /// Reads what was held back of tables.
+    /// Executes the held table reads.
     pub(crate) fn do_held_reads(&mut self) {
         for read in self.held_reads.take().unwrap_or_default() {
             let mut effects = Effects::default();
@@ -458,7 +459,7 @@ impl Rig {
         self.settle();
     }
 
-    /// Lets everything under way end.
+    /// Ends the burst and completes all writes in flight.
     pub(crate) fn settle(&mut self) {
         self.step(Event::BurstEnd);
         while !self.writes.is_empty() {
@@ -466,7 +467,7 @@ impl Rig {
         }
     }
 
-    /// Lets time pass, with the timer.
+    /// Advances time by `ms` milliseconds, firing the timer whenever it is due.
     pub(crate) fn pass(&mut self, ms: u64) {
         let end_us = self.now.mono_us + ms * 1000;
         while let Some(at) = self.timer_us.filter(|at| *at <= end_us) {
@@ -481,7 +482,7 @@ impl Rig {
         self.now.mono_us = end_us;
     }
 
-    /// Asks without waiting; the token finds the reply.
+    /// Sends a request without waiting. Returns the token under which its reply appears in `replies`.
     pub(crate) fn send(&mut self, op: Op) -> u64 {
         self.last_token += 1;
         let reply_to = ReplyTo { front: 0, token: self.last_token };
@@ -492,14 +493,15 @@ impl Rig {
     pub(crate) fn ask(&mut self, op: Op) -> Reply {
         let token = self.send(op);
         self.settle();
-        self.replies.remove(&token).expect("answered")
+        self.replies.remove(&token).expect("the request has a reply")
     }
 
     pub(crate) fn append(&mut self, stream: &str, bodies: &[&[u8]]) -> Reply {
         self.ask(Op::Append(append_op(stream, batch(bodies))))
     }
 
-    /// Appends so much elsewhere that the writer leaves a segment, and its entries leave memory.
+    /// Fills the current segment with another stream's records, so that the writer moves on and the segment's index
+    /// entries are flushed.
     pub(crate) fn leave_segment(&mut self) {
         for _ in 0..9 {
             assert!(matches!(self.append("bulk", &[&vec![b'x'; 1_000_000]]), Reply::Appended(_)));
@@ -521,7 +523,7 @@ impl Rig {
         self.ask(Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, goes_on, limits }))
     }
 
-    /// All records of a stream from `from` on, by as many reads as it takes.
+    /// Reads all records of a stream starting at `from`, with as many reads as needed.
     pub(crate) fn read_all(&mut self, stream: &str, from: u64) -> Vec<(Position, Vec<u8>)> {
         let mut records = Vec::new();
         let mut next = from;
@@ -540,13 +542,13 @@ impl Rig {
     }
 }
 
-/// Where a log has these bytes.
+/// Returns the segment and offset at which these bytes occur in the log.
 pub(crate) fn find_body(disk: &Disk, body: &[u8]) -> (SegmentNo, usize) {
     let mut found = disk
         .segments
         .iter()
         .filter_map(|(segment, bytes)| Some((*segment, bytes.windows(body.len()).position(|w| w == body)?)));
-    found.next().expect("it is there")
+    found.next().expect("the bytes are in the log")
 }
 
 pub(crate) fn records_of(reply: &ReadReply) -> Vec<(Position, Vec<u8>)> {

@@ -1,4 +1,4 @@
-//! What is told to whoever finds no room: that it comes, or that the log is full.
+//! Tests of the errors for lack of space: "busy" while space is being reclaimed, and "log full" otherwise.
 
 use model::{Failure, Unavailable};
 
@@ -8,7 +8,7 @@ use crate::shard::rig::{Rig, append_op, command};
 
 const MB: usize = 1_000_000;
 
-/// Appends a megabyte at a time until it is refused, and says how many went in, and why no more.
+/// Appends 1 MB records until one is rejected. Returns the number accepted and the error.
 fn fill(rig: &mut Rig, stream: &str) -> (u64, Unavailable) {
     let mut count = 0;
     loop {
@@ -20,14 +20,14 @@ fn fill(rig: &mut Rig, stream: &str) -> (u64, Unavailable) {
     }
 }
 
-/// The same, with some time for room to come.
+/// Like [`fill`], but waits for space to be reclaimed until the log stays full.
 fn fill_patiently(rig: &mut Rig, stream: &str) -> u64 {
     let mut count = 0;
     for _ in 0..20 {
         count += fill(rig, stream).0;
         rig.pass(500);
     }
-    assert_eq!(fill(rig, stream), (0, Unavailable::LogFull), "nothing more comes free");
+    assert_eq!(fill(rig, stream), (0, Unavailable::LogFull), "no more space is reclaimed");
     count
 }
 
@@ -60,7 +60,7 @@ fn a_log_that_is_full_of_live_records_is_full_after_a_start_as_well() {
     assert_eq!(fill(&mut rig, "s"), (0, Unavailable::LogFull));
 }
 
-/// Of a log that holds nothing else.
+/// Returns the number of megabytes that an empty log accepts.
 fn megabytes_max() -> u64 {
     fill_patiently(&mut Rig::new(), "live")
 }
@@ -72,7 +72,7 @@ fn what_dies_while_its_table_is_made_comes_free() {
     for _ in 0..9 {
         rig.append("dead", &[&vec![b'x'; MB]]);
     }
-    assert_eq!(rig.held_jobs.as_ref().map(Vec::len), Some(1), "rows of the first segment were given away");
+    assert_eq!(rig.held_jobs.as_ref().map(Vec::len), Some(1), "the first segment's rows were sent to the index builder");
     trim_all(&mut rig, "dead");
     rig.do_held_jobs();
     let count = fill_patiently(&mut rig, "live");
@@ -87,7 +87,7 @@ fn what_was_kept_for_readers_comes_free() {
     }
     rig.read("dead", ReadStart::SeqNum(0));
     trim_all(&mut rig, "dead");
-    // Rows are counted while the reader may still have them.
+    // The liveness scan runs while the trim grace period still keeps the rows live.
     rig.pass(20_000);
     let count = fill_patiently(&mut rig, "live");
     assert!(count + 3 > megabytes_max(), "{count} of {}", megabytes_max());
@@ -97,7 +97,7 @@ fn what_was_kept_for_readers_comes_free() {
 fn a_damaged_table_keeps_no_room_but_that_of_its_segments() {
     let mut rig = Rig::new();
     let (count, _) = fill(&mut rig, "s");
-    let (_, table) = rig.disk.tables.iter_mut().next().expect("there are some");
+    let (_, table) = rig.disk.tables.iter_mut().next().expect("the log has tables");
     table[..4096].fill(99);
     trim_all(&mut rig, "s");
     let again = fill_patiently(&mut rig, "s");
@@ -113,15 +113,15 @@ fn a_list_of_tables_that_may_be_in_force_is_made_so_before_another_is() {
     }
     rig.leave_segment();
     assert!(rig.disk.list.is_some() && rig.shard.tables.left() == SegmentNo(0));
-    // Another table of the same segment would have other rows.
+    // Rebuilding the table for this segment would now produce different rows.
     trim_all(&mut rig, "two");
     for _ in 0..3 {
         rig.pass(2_000);
-        let (mut again, _) = Rig::recover(rig.disk.clone()).expect("its tables are those that are listed");
+        let (mut again, _) = Rig::recover(rig.disk.clone()).expect("the listed tables exist");
         assert_eq!(again.read_all("one", 0).len(), 1);
     }
     rig.no_list_syncs = false;
     rig.pass(2_000);
     assert!(rig.shard.tables.left() >= SegmentNo(1));
-    Rig::recover(rig.disk).expect("whole");
+    Rig::recover(rig.disk).expect("the log is intact");
 }

@@ -1,10 +1,15 @@
-//! Logs that fill up, on a cluster (ADR 0027). Each has its own waste, so they do not fill together; and what makes room, a trim or a chunk in the
-//! tier, is an entry behind all those that have taken it. So:
+//! Disk pressure in a cluster: keeps enough space on a quorum to commit the entries that free space.
 //!
-//! - a replica says with each answer to its leader what it has no room for;
-//! - a leader refuses what no quorum has room for, so that there is room for the trim (the ADR says when there is not);
-//! - a replica takes no frames into the last of its log, so that it can vote, but for those that wait for it alone;
-//! - one that stays behind for that is told to copy the group, which tells it what is gone without any log.
+//! The replicas' logs fill at different rates, because each wastes different amounts. Space is freed only by an entry,
+//! such as a trim or a chunk upload, which must follow all the entries that consumed it. Therefore:
+//!
+//! - A follower reports its disk pressure in every response to its leader.
+//! - A leader rejects writes that no quorum has space for, which leaves space for the trim.
+//! - A follower keeps the last of its log for votes. It accepts frames there only if no quorum can commit them without
+//!   it.
+//! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
+//!
+//! See ADR 0027, which also lists the cases in which this is not enough.
 
 use std::collections::BTreeMap;
 
@@ -17,32 +22,34 @@ use crate::shard::append::Purpose;
 use crate::shard::group::Group;
 use crate::shard::handover::LAG_MAX;
 
-/// What a log has no room for; each includes those before it. On the wire in [`Message::commit_term`].
+/// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
+/// [`Message::commit_term`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Shortage {
     #[default]
     None = 0,
-    /// [`Purpose::Data`].
+    /// No space for `WritePurpose::Data`.
     Data = 1,
-    /// [`Purpose::Change`].
+    /// No space for `WritePurpose::Control`.
     Changes = 2,
-    /// [`Purpose::Following`].
+    /// No space for `WritePurpose::Replicated`.
     Frames = 3,
 }
 
-/// What a leader knows of the logs of others.
+/// A leader's view of its followers' disk pressure.
 #[derive(Debug, Default)]
 pub(crate) struct Shortages {
-    /// By the position of a group and a replica of it that is short of anything: of what, and since when.
+    /// The pressure that each follower has reported and the time of the change, by group index and follower. Omits
+    /// followers without pressure.
     told: BTreeMap<(usize, ReplicaId), (Shortage, u64)>,
-    /// Since when replicas of those groups are far behind.
+    /// For the same groups, the time since which each lagging replica has been far behind.
     lagging: BTreeMap<(usize, ReplicaId), u64>,
-    /// What no quorum has room for, in some group that is led here.
+    /// The highest quorum pressure among the groups that this node leads.
     of_quorum: Shortage,
 }
 
 impl Shortages {
-    /// Whether a quorum would take it.
+    /// Returns true if a quorum has space for this kind of write.
     pub(crate) fn allow(&self, purpose: Purpose) -> bool {
         match purpose {
             Purpose::Data => self.of_quorum < Shortage::Data,
@@ -57,7 +64,7 @@ impl Shortages {
 }
 
 impl Shard {
-    /// Whether the log takes frames of other replicas, behind so many bytes that wait for it.
+    /// Returns true if the log can accept replicated frames after `waiting_bytes` of queued ones.
     pub(crate) fn has_log_to_follow(&self, waiting_bytes: u64) -> bool {
         let room = self.space.room_bytes(self.writer.end()).saturating_sub(waiting_bytes);
         planted!(self.has_log(room, Purpose::Following), LogFollowedToItsEnd => true)
@@ -68,7 +75,7 @@ impl Shard {
         self.has_log(room.saturating_sub(waiting_bytes), Purpose::Needed)
     }
 
-    /// Leaves out the entries of a leader from the first on that there is no room for, as if he had sent no more.
+    /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
     pub(crate) fn cut_to_room(&self, message: &mut Message) {
         let mut waiting_bytes = self.peers.followed_bytes;
         let is_needed = message.commit_term == NEEDED;
@@ -81,15 +88,16 @@ impl Shard {
         message.entries.truncate(taken.count());
     }
 
-    /// Makes a message fit for its way: an answer says what this log is short of, and no frames go where there is no room for them. `None` when
-    /// nothing is left of it.
+    /// Adjusts an outgoing message for disk pressure. A response carries this node's pressure, and a follower without
+    /// space receives no frames. Returns `None` if nothing is left to send.
     pub(crate) fn fit_to_room(&self, now: Now, group: usize, to: ReplicaId, mut message: Message) -> Option<Message> {
         if is_answer(&message) {
             message.commit_term = self.shortage() as u64;
         } else if self.peers.shortages.of(group, to) == Shortage::Frames
             && let Some(first) = message.entries.iter().position(|head| head.descriptor.is_some())
         {
-            // Who lacks what is committed may lack any amount of it.
+            // Use the follower's reserve only for uncommitted entries. A follower that lacks committed ones may lack
+            // any amount.
             if message.index >= self.state.groups[group].committed
                 && self.shortage_of_quorum(now, group) == Shortage::Frames
             {
@@ -114,7 +122,7 @@ impl Shard {
         }
     }
 
-    /// Takes down what another replica is short of, if the message says that.
+    /// Records the disk pressure that a follower's response reports.
     pub(crate) fn hear_shortage(&mut self, now: Now, group: usize, from: ReplicaId, message: &Message) {
         let shortage = match message.commit_term {
             0 => Shortage::None,
@@ -128,7 +136,7 @@ impl Shard {
         }
     }
 
-    /// Time has passed: who has been without any room for long is told to copy.
+    /// Switches followers that have had no space for a while to a snapshot.
     pub(crate) fn mind_shortages(&mut self, now: Now) {
         self.weigh_shortages(now);
         for ((group, from), (shortage, since_us)) in &self.peers.shortages.told {
@@ -138,7 +146,7 @@ impl Shard {
         }
     }
 
-    /// Finds out what quorums have room for.
+    /// Recomputes the quorum pressure of the groups that this node leads.
     fn weigh_shortages(&mut self, now: Now) {
         let Self { peers, state, config, .. } = self;
         peers.shortages.told.retain(|(group, from), (shortage, _)| {
@@ -152,13 +160,17 @@ impl Shard {
         self.peers.shortages.of_quorum = of_groups.max().unwrap_or_default();
     }
 
-    /// The room of a replica that is away or far behind helps nobody. But that alone is no shortage: it counts as the worst that any has told.
+    /// Returns the lowest pressure at which a quorum can still write.
+    ///
+    /// The free space of an unreachable or lagging replica is of no use, but its absence alone is not pressure. It
+    /// therefore counts as the highest pressure that any replica has reported.
     fn shortage_of_quorum(&self, now: Now, group: usize) -> Shortage {
         let (voters, lagging) = (&self.config.voters, &self.peers.shortages.lagging);
         let is_there = |id: &ReplicaId| self.peers.health.links.is_responsive(now.mono_us, *id);
         let told = |id| self.peers.shortages.of(group, id);
         let worst = voters.voting().map(told).max().unwrap_or_default();
-        // What is taken meanwhile adds up, leader after leader: not once the room for the trim is being used.
+        // Writes accepted during the grace period add up over successive leaders, so there is none once the reserve for
+        // trims is in use.
         let lags_us = if worst == Shortage::Changes { 0 } else { LAGS_US };
         let keeps_up =
             |id| is_there(&id) && lagging.get(&(group, id)).is_none_or(|since_us| now.mono_us < since_us + lags_us);
@@ -169,7 +181,8 @@ impl Shard {
     }
 }
 
-/// Whether a replica lacks much, or something old: one that copies the group takes nothing, whatever room it has.
+/// Returns true if a replica lacks many entries or an old one. A replica that is installing a snapshot accepts no
+/// entries, however much space it has.
 fn lags(now: Now, Group { replica, log, .. }: &Group, id: ReplicaId) -> bool {
     replica.lag(id).is_some_and(|lag| {
         let since_us = log.submitted_us(replica.last_index() + 1 - lag);
@@ -181,11 +194,11 @@ const fn is_answer(message: &Message) -> bool {
     matches!(message.kind, MessageKind::Appended | MessageKind::Heard)
 }
 
-/// In [`Message::commit_term`] of entries: see [`Purpose::Needed`].
+/// The value of [`Message::commit_term`] that marks a message's entries as `WritePurpose::QuorumCritical`.
 const NEEDED: u64 = 1;
-/// An entry is no longer on its way after so long.
+/// The age at which an unacknowledged entry no longer counts as in flight.
 const OLD_US: u64 = 1_000_000;
-/// A log that has no room for less long may be about to have some again.
+/// The time without space after which a follower is sent a snapshot. A shorter shortage may resolve itself.
 const COPIES_AFTER_US: u64 = 2_000_000;
-/// To a new leader everybody is far behind until he has answered.
+/// The grace period for lagging replicas. To a new leader, every follower appears far behind until it responds.
 const LAGS_US: u64 = 300_000;

@@ -1,4 +1,4 @@
-//! What a shard shows of its replicas, for `millrace cluster status` and `/metrics`. Nothing is decided by it.
+//! Replication status for `millrace cluster status` and `/metrics`. It is informational only and affects no decision.
 
 use model::GroupId;
 use replication::ReplicaId;
@@ -6,14 +6,14 @@ use replication::ReplicaId;
 use crate::shard::Shard;
 use crate::shard::group::Group;
 
-/// Of one shard beside other nodes.
+/// The replication status of one shard.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicationShown {
-    /// The groups that it leads.
+    /// The groups that this shard leads.
     pub led: Vec<GroupLed>,
-    /// The one that it copies from another node.
+    /// The group whose snapshot this shard is installing.
     pub copied: Option<GroupId>,
-    /// Since the start.
+    /// Replication latencies since startup.
     pub waits: Waits,
 }
 
@@ -28,48 +28,49 @@ pub struct SnapshotProgress {
     pub is_log_full: bool,
 }
 
-/// A group, as its leader sees it.
+/// The status of a group, as seen by its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupLed {
-    /// Which.
+    /// The group's ID.
     pub id: GroupId,
-    /// In which it is led.
+    /// The leader's term.
     pub term: u64,
-    /// Entries that the replica furthest behind, of those that are heard, is not known to have on disk.
+    /// The largest number of entries that a reachable replica is not known to have persisted.
     pub lag_entries: u64,
-    /// How old the first of them is, at least.
+    /// A lower bound on the age of the oldest such entry, in microseconds.
     pub lag_us: u64,
-    /// Replicas that are heard and keep up, this one included.
+    /// The number of reachable replicas that keep up, including the leader.
     pub disks_count: u64,
-    /// Who is about to lead it.
+    /// The transferee, if a leadership transfer is in progress.
     pub goes_to: Option<ReplicaId>,
 }
 
-/// What a leader waits for.
+/// The latencies of the replication stages that a leader waits for.
 #[derive(Debug, Clone, Default)]
 pub struct Waits {
-    /// From when an entry is sent and written until it is durable here.
+    /// The time from submitting an entry until it is durable locally.
     pub own_disk: Latencies,
-    /// From then as well until a quorum has it.
+    /// The time from submitting an entry until a quorum has persisted it.
     pub quorum: Latencies,
-    /// For a quorum to say that it still leads.
+    /// The duration of a ReadIndex round.
     pub barrier: Latencies,
 }
 
-/// Bucket `i` counts times of at most `10 << i` microseconds; the last one the rest, above 10 s.
+/// A latency histogram. Bucket `i` counts durations of at most `10 << i` microseconds, and the last bucket counts the
+/// rest, above 10 s.
 #[derive(Debug, Clone, Default)]
 pub struct Latencies {
-    /// Counts.
+    /// The number of samples in each bucket.
     pub buckets: [u64; Self::BOUNDED_COUNT + 1],
-    /// Of all times.
+    /// The sum of all samples, in microseconds.
     pub sum_us: u64,
 }
 
 impl Latencies {
-    /// Buckets but the last.
+    /// The number of buckets with an upper bound, which is all but the last.
     pub const BOUNDED_COUNT: usize = 21;
 
-    /// Where a time is counted.
+    /// Returns the bucket for a duration in microseconds.
     #[must_use]
     pub fn bucket_of(us: u64) -> usize {
         let tens = us.div_ceil(10).max(1);
@@ -84,7 +85,7 @@ impl Latencies {
 }
 
 impl Shard {
-    /// How its groups stand with the other nodes.
+    /// Returns the replication status of this shard's groups.
     #[must_use]
     pub fn replication_shown(&self) -> ReplicationShown {
         let groups = || self.state.groups.iter().enumerate();
@@ -123,7 +124,7 @@ impl Shard {
         led
     }
 
-    /// A quorum has the entries of a group up to this one.
+    /// Advances a group's commit index and records the commit latency of the new entries.
     pub(crate) fn note_committed(&mut self, at: usize, index: u64) {
         let Group { log, lead, committed, .. } = &mut self.state.groups[at];
         let before = std::mem::replace(committed, index);
@@ -135,5 +136,5 @@ impl Shard {
     }
 }
 
-/// A replica that lacks something older does not keep up.
+/// A replica that lacks an entry older than this is not in sync.
 const KEEPS_UP_US: u64 = 2_000_000;

@@ -263,7 +263,7 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
         assert!(pair.snapshots_count() == 1 && chunks_of(&pair.learner.shard) == expected);
         let (restarted, _) = Shard::recover(pair.learner.shard.config.clone(), &pair.learner.disk).expect("intact");
         assert!(chunks_of(&restarted) == expected);
-        let listed = catalog::chunks(&pair.leader.disk.catalogs[&GROUP]).expect("a whole catalog");
+        let listed = catalog::chunks(&pair.leader.disk.catalogs[&GROUP]).expect("a complete catalog");
         assert!(listed.len() > 999_000 && listed[500_000].id.number >= 500_000);
     });
 }

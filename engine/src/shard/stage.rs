@@ -1,4 +1,7 @@
-//! Staging and sealing: operations gather in the open extent, one raft entry per group covers them, and off they go.
+//! Group commit: operations are staged in the open extent, which is then sealed with one Raft entry per group and
+//! written.
+//!
+//! See ADR 0003.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +24,7 @@ use crate::shard::work::{COPIED_BYTES, STAGED};
 use crate::stream::admit::Admitted;
 use crate::stream::op::{BatchOp, ControlOp};
 
-/// An operation on its way, with whom to answer.
+/// A staged operation and its pending reply.
 #[derive(Debug)]
 pub(crate) enum Staged {
     Batch(BatchOp, Answer, AppendTimes),
@@ -29,12 +32,12 @@ pub(crate) enum Staged {
 }
 
 impl Staged {
-    /// Who waits for it.
+    /// Consumes the operation and returns the requester that waits for it.
     pub(crate) fn asker(mut self) -> Option<ReplyTo> {
         self.take_asker()
     }
 
-    /// The same; from now on nobody does.
+    /// Detaches and returns the requester that waits for the operation.
     pub(crate) fn take_asker(&mut self) -> Option<ReplyTo> {
         match self {
             Self::Batch(_, answer, _) => match std::mem::replace(answer, Answer::Nobody) {
@@ -46,18 +49,18 @@ impl Staged {
     }
 }
 
-/// Who hears of a batch, and what.
+/// The reply to send when a batch is applied.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// Whoever appended it: where it is.
+    /// Acknowledge the append with the batch's position.
     Ack(ReplyTo),
-    /// Whoever asked for something that a batch does.
+    /// Send this reply, for a request that is implemented by a batch.
     With(ReplyTo, Box<Reply>),
-    /// It is part of something that is answered by its other part.
+    /// No reply. The batch is replicated or replayed, or another operation of the same request carries the reply.
     Nobody,
 }
 
-/// What one group has in an extent.
+/// The operations of one group in the open extent.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) group: usize,
@@ -66,28 +69,28 @@ pub(crate) struct Part {
     spans: Spans,
 }
 
-/// What gathers in the open extent.
+/// The contents of the open extent.
 #[derive(Debug)]
 pub(crate) struct Stage {
     parts: Vec<Part>,
-    /// Operations in them, and in what was followed.
+    /// The number of operations, both staged and replicated.
     pub(crate) ops_count: usize,
-    /// What other replicas wanted in it: (group, number to tell its consensus).
+    /// The persist requests written for replicas, as group index and request number.
     pub(crate) followed: Vec<(usize, u64)>,
-    /// Groups of which it has frames that no entry will ever cover, or entries that are overwritten.
+    /// The groups with frames in this extent that no entry will cover, or with overwritten entries.
     pub(crate) dead: BTreeSet<usize>,
-    /// Groups have something to persist although nothing was staged.
+    /// True if some group has state to persist even though nothing was staged.
     pub(crate) must_seal: bool,
-    /// It says how far each group is applied.
+    /// True if the extent must record each group's applied index as its commit index.
     pub(crate) tells_applied: bool,
 }
 
-/// A sealed extent until it is durable.
+/// A sealed extent that is not yet durable.
 #[derive(Debug)]
 pub(crate) struct SealedExtent {
     pub(crate) lsn: Lsn,
     pub(crate) bytes: u64,
-    /// (group, number to tell its consensus) of all that is persisted with it.
+    /// The persist requests that this extent completes, as group index and request number.
     pub(crate) persists: Vec<(usize, u64)>,
 }
 
@@ -103,7 +106,8 @@ impl Stage {
         }
     }
 
-    /// Whether the extent may have more operations: all of them are applied in one step.
+    /// Returns true if the extent can take more operations. They are limited because all of them are applied in one
+    /// step.
     pub(crate) const fn has_room(&self) -> bool {
         self.ops_count < OPS_MAX
     }
@@ -123,12 +127,12 @@ impl Stage {
         part.ops.push(op);
     }
 
-    /// Whether a group has staged something that is not proposed yet.
+    /// Returns true if a group has staged operations that are not yet proposed.
     pub(crate) fn has_part(&self, group: usize) -> bool {
         self.parts.iter().any(|part| part.group == group)
     }
 
-    /// Takes out what a group has staged. Its frames stay in the extent, and nothing covers them.
+    /// Removes and returns a group's staged operations. Their frames stay in the extent, uncovered by any entry.
     pub(crate) fn withdraw(&mut self, group: usize) -> Vec<Staged> {
         let at = self.parts.iter().position(|part| part.group == group);
         at.map_or_else(Vec::new, |at| {
@@ -139,7 +143,7 @@ impl Stage {
 }
 
 impl Shard {
-    /// Puts an admitted batch into the open extent: the one copy on its way in.
+    /// Writes an admitted batch to the open extent. This is the only copy of the records on the append path.
     pub(crate) fn stage_batch(
         &mut self,
         now: Now,
@@ -182,7 +186,7 @@ impl Shard {
         self.stage.add(group, &frame, Staged::Batch(op, to, times));
     }
 
-    /// Puts any other operation into the open extent.
+    /// Writes a control operation to the open extent.
     pub(crate) fn stage_control(&mut self, group: usize, op: ControlOp, reply: Option<(ReplyTo, Reply)>) {
         self.work.add(STAGED);
         let header = FrameHeader::new(FrameKind::Control, self.state.groups[group].id);
@@ -190,12 +194,13 @@ impl Shard {
         self.stage.add(group, &frame, Staged::Control(op, reply));
     }
 
-    /// Makes room for so many bytes in the open extent, by sealing it if that may be; false when that has to wait.
+    /// Ensures that `bytes` fit in the open extent, sealing it first if necessary. Returns false if the caller must
+    /// wait.
     pub(crate) fn make_room(&mut self, now: Now, bytes: usize, effects: &mut Effects) -> bool {
         self.make_room_by(now, |writer| writer.has_room_for(bytes), effects)
     }
 
-    /// The same for what another node has had room for.
+    /// Like [`Self::ensure_extent_space`], for data that fitted in another node's extent.
     pub(crate) fn make_room_for_another(&mut self, now: Now, bytes: usize, effects: &mut Effects) -> bool {
         self.make_room_by(now, |writer| writer.has_room_for_another(bytes), effects)
     }
@@ -205,7 +210,7 @@ impl Shard {
         has_room(self) || (self.writer.has_slot() && self.seal(now, effects) && has_room(self))
     }
 
-    /// Sends the open extent on its way, if there is anything in it and the device has room.
+    /// Seals and writes the open extent if it has content and the limit on writes in flight allows.
     pub(crate) fn flush(&mut self, now: Now, effects: &mut Effects) {
         if !self.writer.has_frames() && !self.stage.must_seal {
             return;
@@ -214,12 +219,13 @@ impl Shard {
             self.move_frames(now, effects);
             self.seal(now, effects);
         } else if !self.stage.parts.is_empty() && self.is_told() && self.writer.has_spare_slot() {
-            // Others get an entry when it is sealed. Where their disks are many times faster than this one, so many are on their way here.
+            // Followers receive an entry only when it is sealed. Allow extra writes in flight when their disks are much
+            // faster than this one.
             self.seal(now, effects);
         }
     }
 
-    /// Seals the open extent; false when no segment is ready for it.
+    /// Seals and writes the open extent. Returns false if no segment is ready for it.
     pub(crate) fn seal(&mut self, now: Now, effects: &mut Effects) -> bool {
         let Some(lsn) = self.writer.place(&mut self.space) else { return false };
         self.work.add(self.state.groups.len() as u64);
@@ -232,7 +238,7 @@ impl Shard {
         let mut persists = std::mem::take(&mut self.stage.followed);
         let proposed = self.put_consensus(lsn, parts, now);
         if !self.config.voters.is_sole() {
-            // Others are told while it is being written.
+            // Replicate in parallel with the local write.
             proposed.iter().for_each(|(group, _)| self.hear(*group, &mut Vec::new(), effects));
         }
         persists.extend(proposed);
@@ -240,7 +246,7 @@ impl Shard {
         for group in std::mem::take(&mut self.stage.dead) {
             self.state.groups[group].overwritten_to = lsn.plus(sealed.bytes.len() as u64);
         }
-        assert_eq!(sealed.lsn, lsn, "an extent is written where its place was found");
+        assert_eq!(sealed.lsn, lsn, "an extent must be sealed at its assigned LSN");
         self.cache.push(lsn, sealed.bytes.clone());
         self.sealed.push_back(SealedExtent { lsn, bytes: sealed.bytes.len() as u64, persists });
         if Mutation::AckBeforeDurable.is_on() {
@@ -258,14 +264,14 @@ impl Shard {
         effects.push(Effect::WriteExtent { lsn, segment, offset, bytes });
     }
 
-    /// Puts entries and promises of all groups that have any into the open extent, which goes to `lsn`. From here on what
-    /// was staged is in its group's log.
+    /// Writes the groups' new entries and hard states to the open extent, which will be sealed at `lsn`. This moves the
+    /// staged operations into their groups' logs.
     fn put_consensus(&mut self, lsn: Lsn, mut parts: Vec<Part>, now: Now) -> Vec<(usize, u64)> {
         let mut persists = Vec::new();
         let tells_applied = std::mem::take(&mut self.stage.tells_applied);
         let open = self.writer.open();
         for (at, group) in self.state.groups.iter_mut().enumerate() {
-            // What others say is heard when it comes, and who begins to lead has an extent of his own.
+            // Outputs caused by peers are handled on arrival, and a new leader forces an extent with `must_seal`.
             if !self.stage.must_seal && !parts.iter().any(|part| part.group == at) {
                 continue;
             }
@@ -275,7 +281,8 @@ impl Shard {
                 .as_ref()
                 .map(|persist| persist.hard_state)
                 .filter(|promises| planted!(group.must_write(*promises), HardStateNotWritten => false));
-            // Until a copy is in force a start goes by the entries from before it, and would take dead ones for committed.
+            // Until a snapshot is checkpointed, recovery uses the entries from before it, and would treat overwritten
+            // ones as committed.
             let applied = || group.applied_promises().filter(|_| tells_applied && !self.peers.copies.is_complete(at));
             if let Some(promises) = promises.or_else(applied) {
                 open.put_bytes(FrameHeader::new(FrameKind::HardState, group.id), &encode_hard_state(promises));
@@ -294,20 +301,20 @@ impl Shard {
             }
             persists.push((at, persist.number));
         }
-        assert!(parts.is_empty(), "an entry covers whatever is staged");
+        assert!(parts.is_empty(), "every staged operation must be covered by an entry");
         persists
     }
 }
 
-/// What a leader has to make durable of what it has just proposed. All that came before was heard when it came.
+/// Returns the persist request for a leader's latest proposal. All earlier outputs have already been handled.
 fn next_persist(replica: &mut Replica) -> Option<Persist> {
     match replica.poll()? {
         Output::Persist(persist) => Some(persist),
         other @ (Output::Send(..) | Output::Committed(_) | Output::Confirmed(_) | Output::Lacks(_)) => {
-            unreachable!("{other:?} comes of what is durable, or of peers")
+            unreachable!("unexpected {other:?}: only persistence or a peer message produces it")
         }
     }
 }
 
-/// Operations in an extent: some hundred microseconds of work once it is durable.
+/// The maximum number of operations in an extent. Applying them takes a few hundred microseconds.
 const OPS_MAX: usize = 1024;

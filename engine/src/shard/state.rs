@@ -1,4 +1,5 @@
-//! The state machine of a shard's groups: what a committed operation changes. The same live and at recovery.
+//! The replicated state machine: applies committed operations to a shard's groups. Normal operation and recovery use
+//! the same code.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,37 +20,38 @@ use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::{Life, Stream, seconds};
 
-/// Everything that the groups of a shard agree on.
+/// The state of all groups of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// In order of their numbers.
+    /// The groups, ordered by ID.
     pub(crate) groups: Vec<Group>,
-    /// Basins that all groups have dropped: nothing is created in them again, whoever may have heard of them before.
+    /// The basins that all groups have dropped. No stream can be created in them again, even by a request with stale
+    /// basin metadata.
     pub(crate) gone: GoneBasins,
-    /// Basins that a group has dropped and whose streams are still to be taken out of it: (position of the group, basin).
+    /// Dropped basins whose streams still have to be removed, as group index and basin.
     pub(crate) leaving: VecDeque<(usize, BasinId)>,
-    /// Where in the log each group ends, for the tier.
+    /// The last entry of each group in each segment, which tracks upload progress.
     pub(crate) ends: Ends,
 }
 
-/// What an operation changed beside the state itself.
+/// The side effects of an applied operation.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
-    /// An index entry points here now.
+    /// A new index entry, which references its segment.
     pub(crate) retained: Option<Retained>,
-    /// Index entries that are gone.
+    /// The index entries that were removed.
     pub(crate) released: SmallVec<[IndexEntry; 1]>,
-    /// A command took these records.
+    /// The records that a trim command removed.
     pub(crate) trim: Option<Trim>,
-    /// About so many metered bytes are gone whose entries had left memory.
+    /// The approximate metered bytes of removed records that are indexed in tables.
     pub(crate) cold_bytes: u64,
-    /// Records of this stream expired.
+    /// The stream whose records expired.
     pub(crate) expired: Option<StreamId>,
-    /// Streams whose readers must be told that it is being deleted.
+    /// The deleted streams, whose waiting readers must be failed.
     pub(crate) closed: Vec<StreamId>,
-    /// What fronts must see.
+    /// A basin change to publish to the workers.
     pub(crate) published: Option<BasinChange>,
-    /// Likewise, of access tokens.
+    /// An access token change to publish to the workers.
     pub(crate) published_token: Option<TokenChange>,
 }
 
@@ -58,21 +60,21 @@ pub(crate) struct Change {
 pub(crate) struct Retained {
     pub(crate) stream: StreamId,
     pub(crate) lsn: Lsn,
-    /// It is the stream's first in its segment.
+    /// True if this is the stream's first index entry in the segment.
     pub(crate) is_first: bool,
 }
 
-/// How frames gather into index entries.
+/// The parameters for grouping frames into index entries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Indexing {
     pub(crate) geometry: Geometry,
     pub(crate) window_bytes: u32,
-    /// Entries of this segment and those before it are in tables.
+    /// The last segment whose index entries are in tables.
     pub(crate) left: SegmentNo,
 }
 
 impl State {
-    /// The position of a group; `None` when it is not on this shard.
+    /// Returns the index of a group, or `None` if it is not on this shard.
     pub(crate) fn group(&self, id: GroupId) -> Option<usize> {
         self.groups.binary_search_by_key(&id, |g| g.id).ok()
     }
@@ -81,10 +83,10 @@ impl State {
         self.groups.iter().map(|g| g.agreed.catalog.len()).sum()
     }
 
-    /// Applies records of the entry `index` that lie at `lsn`.
+    /// Applies a batch of entry `index`, whose frame is at `lsn`.
     ///
     /// # Panics
-    /// When the stream is not there: the caller has looked.
+    /// Panics if the stream does not exist. The caller must check that first.
     pub(crate) fn apply_batch(
         &mut self,
         group: usize,
@@ -96,7 +98,7 @@ impl State {
         let mut change = Change::default();
         let Group { agreed, lead, overwritten_to, .. } = &mut self.groups[group];
         let catalog = &mut agreed.catalog;
-        let stream = catalog.get_mut(op.stream).expect("records are committed only to streams that are there");
+        let stream = catalog.get_mut(op.stream).expect("records are committed only to existing streams");
         let (basin, mut dropped) = (stream.basin, Dropped::default());
         let from = stream.trim_point;
         let trimmed = stream.commit(op);
@@ -132,7 +134,7 @@ impl State {
         change
     }
 
-    /// Applies anything else of the entry `index`.
+    /// Applies a control operation of entry `index`.
     pub(crate) fn apply_control(&mut self, group: usize, index: u64, op: &ControlOp) -> Change {
         match op {
             ControlOp::PutBasin { info, request_key } => {
@@ -145,7 +147,7 @@ impl State {
                 self.groups[group].change_chunks(*put, *up_to, gone);
                 Change::default()
             }
-            // It changes nothing: see `shard::fate`.
+            // An origin changes no state. It only identifies a forwarded append.
             ControlOp::Origin { .. } => Change::default(),
             ControlOp::CreateStream { id, .. }
             | ControlOp::ConfigureStream { id, .. }
@@ -163,7 +165,7 @@ impl State {
         }
     }
 
-    /// Remembers a basin once for the shard, when all groups have dropped it.
+    /// Moves a basin to the shard-wide set of deleted basins once all groups have dropped it.
     fn gather_dropped(&mut self, basin: BasinId) {
         let mut data_groups = self.groups.iter().filter(|g| g.id != GroupId::METADATA);
         if self.gone.contains(basin) || data_groups.all(|group| group.has_dropped(basin)) {
@@ -172,8 +174,10 @@ impl State {
         }
     }
 
-    /// Takes some streams out of a basin that a group has dropped. The drop itself is an operation, applied at once: from then
-    /// on nobody finds them, and recovery does not. So how far this has come is nobody's business but this process's.
+    /// Removes up to `streams_max` streams of a dropped basin.
+    ///
+    /// The drop itself is applied atomically, and from then on neither requests nor recovery find the streams. The
+    /// progress of their removal is therefore local to this process.
     pub(crate) fn take_out(&mut self, streams_max: usize) -> Option<(usize, BasinId, Change)> {
         let (group, basin) = *self.leaving.front()?;
         let mut change = Change::default();
@@ -191,23 +195,23 @@ impl State {
         Some((group, basin, change))
     }
 
-    /// Whether a group has dropped a basin, durably, and none of its streams is left.
+    /// Returns true if a group has durably dropped a basin and removed all of its streams.
     pub(crate) fn has_dropped(&self, group: usize, basin: BasinId) -> bool {
         self.is_gone(basin) || self.groups[group].has_dropped(basin)
     }
 
-    /// Whether a group is on its way there.
+    /// Returns true if a group's drop of a basin is pending or applied.
     pub(crate) fn is_dropping(&self, group: usize, basin: BasinId) -> bool {
         let Group { agreed, lead, .. } = &self.groups[group];
         agreed.catalog.is_dropped(basin) || lead.as_ref().is_some_and(|lead| lead.ahead.streams.is_dropping(basin))
     }
 
-    /// Whether all groups have dropped a basin.
+    /// Returns true if all groups have dropped a basin.
     pub(crate) fn is_gone(&self, basin: BasinId) -> bool {
         self.gone.contains(basin)
     }
 
-    /// Whether a group takes nothing more for a basin: it has dropped it, or is about to.
+    /// Returns true if a group rejects new streams in a basin, because its drop is pending or applied.
     pub(crate) fn refuses(&self, group: usize, basin: BasinId) -> bool {
         let Group { agreed, lead, .. } = &self.groups[group];
         let dropping = lead.as_ref().is_some_and(|lead| lead.ahead.streams.is_dropping(basin));
@@ -215,7 +219,7 @@ impl State {
         dropping || agreed.catalog.is_dropped(basin) || self.is_gone(basin)
     }
 
-    /// Gathers what the groups of a checkpoint have dropped.
+    /// Rebuilds the shard-wide set of deleted basins from the groups of a checkpoint.
     pub(crate) fn gather_all_dropped(&mut self) {
         let dropped: BTreeSet<BasinId> = self.groups.iter().flat_map(|g| g.agreed.catalog.dropped()).collect();
         dropped.into_iter().for_each(|basin| self.gather_dropped(basin));
@@ -266,7 +270,8 @@ impl Group {
                 }
                 let mut stream = Stream::new(id, *basin, name.clone(), Arc::clone(config), *created_ms);
                 (stream.cipher, stream.request_key) = (*cipher, *request_key);
-                // The leader had taken the one before out of a basin that is gone; here it may not have had its turn yet.
+                // The leader had already removed the slot's previous stream, of a dropped basin. This replica may not
+                // have yet.
                 if let Some(leaving) = catalog.at_place_of(id).map(|stream| stream.id) {
                     self.remove(leaving, &mut change);
                 }
@@ -281,7 +286,7 @@ impl Group {
             ControlOp::DeleteStream { at_ms, .. } => {
                 if let Some(stream) = catalog.get_mut(id) {
                     stream.life = Life::Deleting;
-                    // 0 is never.
+                    // 0 means "not deleted".
                     stream.deleted_ms = (*at_ms).max(1);
                     change.closed.push(id);
                 }
@@ -321,7 +326,7 @@ impl Group {
         change
     }
 
-    /// Applies the drop of a basin; whether streams have to be taken out.
+    /// Applies the drop of a basin. Returns true if it has streams to remove.
     fn drop_basin(&mut self, basin: BasinId, index: u64) -> bool {
         if let Some(lead) = &mut self.lead {
             lead.ahead.streams.basin_dropped(basin, index);
@@ -341,7 +346,7 @@ impl Group {
     }
 }
 
-/// Whole seconds of now.
+/// Returns the wall-clock time in Unix seconds.
 pub(crate) fn now_s(now: crate::event::Now) -> u32 {
     seconds(now.wall_ms)
 }

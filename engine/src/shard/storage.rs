@@ -1,4 +1,4 @@
-//! How much is stored, for the meters (s2-wire.md 9.3).
+//! Storage usage of streams and basins, for the usage metrics. See `docs/reference/s2-compatibility.md`.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use crate::event::{Effects, Reply, ReplyTo, StorageOf};
 use crate::shard::Shard;
 
 impl Shard {
-    /// Counts committed state: what is only on its way is not stored yet.
+    /// Replies with the stored metered bytes. Only applied records count.
     pub(crate) fn meter_storage(&mut self, to: ReplyTo, of: StorageOf, effects: &mut Effects) {
         let groups = self.state.groups.iter();
         let stored = match of {
             StorageOf::BasinsAfter(basin) => {
                 let mut sums = BTreeMap::<BasinId, u64>::new();
-                // What is among the first of all is among the first of each group that has it.
+                // A basin on the merged page is also on the first page of every group that has it.
                 for (basin, stored) in groups.flat_map(|g| g.agreed.catalog.stored.basins_after(basin).take(BASINS_MAX))
                 {
                     self.work.add(1);
@@ -28,7 +28,7 @@ impl Shard {
                 Ok(place) => {
                     let stream = self.stream(place);
                     let stored = vec![(stream.agreed.basin, stream.agreed.index.metered_bytes())];
-                    // That it is there at all may not be durable yet.
+                    // The stream's creation may not be durable yet.
                     return self.reply_after(self.ticket(place), to, Reply::Stored(stored), effects);
                 }
             },
@@ -37,5 +37,5 @@ impl Shard {
     }
 }
 
-/// Basins told at once.
+/// The maximum number of basins in one reply.
 const BASINS_MAX: usize = 512;

@@ -1,11 +1,11 @@
-//! What is counted as stored, whatever happens to the stream.
+//! Tests of storage usage accounting across appends, trims, restarts and deletions.
 
 use model::BasinId;
 
 use super::rig::{Rig, append_op, batch, command, target};
 use crate::event::{Effect, Effects, Op, Reply, ReplyTo, StorageOf};
 
-/// Metered size of a record with this body, and of a trim.
+/// The metered size of a record with a four-byte body. `TRIM` is that of a trim command.
 const RECORD: u64 = 8 + 4;
 const TRIM: u64 = 8 + 2 + 4 + 8;
 
@@ -16,7 +16,7 @@ fn stored(rig: &mut Rig, of: StorageOf) -> u64 {
     }
 }
 
-/// Of the stream, of its basin, and of all basins.
+/// Checks the usage of the stream, of its basin, and of all basins.
 #[track_caller]
 fn check(rig: &mut Rig, expected: u64) {
     let basin = target("s").basin_id;
@@ -37,7 +37,7 @@ fn what_is_appended_counts_until_it_is_gone() {
     }
     check(&mut rig, 6 * RECORD);
     trim(&mut rig, 5);
-    // They share a part of the log with a record that stays.
+    // The trimmed records share an index entry with a live record, so they still count.
     check(&mut rig, 6 * RECORD + TRIM);
     trim(&mut rig, 8);
     check(&mut rig, 0);
@@ -50,7 +50,7 @@ fn a_restart_counts_the_same() {
     let mut rig = Rig::new();
     assert!(matches!(rig.append("s", &[b"four" as &[u8]; 5]), Reply::Appended(_)));
     for _ in 0..3 {
-        rig = Rig::recover(rig.disk).expect("the log is whole").0;
+        rig = Rig::recover(rig.disk).expect("the log is intact").0;
         check(&mut rig, 5 * RECORD);
     }
 }
@@ -84,13 +84,13 @@ fn many_basins_are_told_a_page_at_a_time_and_each_once() {
     let (mut told, mut after) = (Vec::new(), BasinId(0));
     loop {
         let mut effects = Effects::default();
-        // Not as an event: these basins have no streams that have it.
+        // Call the method directly, because a step would check invariants and these basins have no streams.
         rig.shard.meter_storage(ReplyTo { front: 0, token: 1 }, StorageOf::BasinsAfter(after), &mut effects);
         let page = effects.drain().find_map(|effect| match effect {
             Effect::Reply { reply: Reply::Stored(page), .. } => Some(page),
             _ => None,
         });
-        let page = page.expect("answered at once");
+        let page = page.expect("the reply is immediate");
         assert!(page.len() <= 512);
         let Some((last, _)) = page.last() else { break };
         after = *last;

@@ -1,4 +1,4 @@
-//! The end of a log whose entries nobody has said to be committed: what a start makes of it, alone and behind another leader.
+//! Tests of recovery with an uncommitted log suffix, on a single node and after another leader has overwritten it.
 
 use model::{BasinId, StreamId, StreamName, stored};
 use replication::{Descriptor, HardState, Replica, Restored};
@@ -16,7 +16,7 @@ use crate::log::writer::LogEnd;
 
 const GEOMETRY: Geometry = Geometry { segment_bytes: 8 << 20 };
 
-/// The last batch on a disk, the entry that covers it, and where the log goes on.
+/// The last batch on a disk, the entry that covers it, and the end of the log.
 struct Last {
     batch: FrameHeader,
     entry: EntryPayload,
@@ -37,11 +37,11 @@ fn last_of(disk: &Disk) -> Last {
             }
         }
     });
-    let end = end.expect("nothing is damaged").log;
-    Last { batch: batch.expect("there is one"), entry: entry.expect("it is covered"), end }
+    let end = end.expect("the log is intact").log;
+    Last { batch: batch.expect("the log has a batch"), entry: entry.expect("an entry covers the batch"), end }
 }
 
-/// Another leader's record in the place of the last batch, as a follower would have written it.
+/// Overwrites the last batch with a new leader's record, as a follower would.
 fn overwrite(disk: &mut Disk, body: &[u8], commit: u64) {
     let Last { batch: dead, entry: EntryPayload { term, index, .. }, end } = last_of(disk);
     let mut open = OpenExtent::new(&BufferPool::new(EXTENT_BYTES_MIN, 1));
@@ -55,11 +55,11 @@ fn overwrite(disk: &mut Disk, body: &[u8], commit: u64) {
     let entry = EntryPayload { term: term + 1, index, descriptor };
     open.put_bytes(FrameHeader::new(FrameKind::Entry, dead.group), &entry.encode());
     let (bytes, _) = open.seal(ExtentHeader::at(end, Lsn(0), 0));
-    let file = disk.segments.get_mut(&GEOMETRY.segment(end.end)).expect("the log goes on in it");
+    let file = disk.segments.get_mut(&GEOMETRY.segment(end.end)).expect("the segment with the log's end exists");
     file[GEOMETRY.offset(end.end) as usize..][..bytes.len()].copy_from_slice(&bytes);
 }
 
-/// A disk with two records of a stream, the second of which came to it in the crash.
+/// Returns a disk with two records of a stream. The second was persisted during the crash and never acknowledged.
 fn cut_short() -> Disk {
     let mut rig = Rig::new();
     rig.append("s", &[b"kept"]);
@@ -78,7 +78,7 @@ fn bodies(rig: &mut Rig, stream: &str) -> Vec<String> {
 #[test]
 fn the_only_voter_has_all_that_is_durable_before_it_writes_anything() {
     let disk = cut_short();
-    let (mut shard, recovered) = Shard::recover(config(), &disk).expect("nothing is damaged");
+    let (mut shard, recovered) = Shard::recover(config(), &disk).expect("the log is intact");
     shard.start(Now { mono_us: 1, wall_ms: 1 }, &mut Effects::default());
     shard.check();
     let id = last_of(&disk).batch.stream;
@@ -93,26 +93,26 @@ fn another_leaders_entry_takes_the_place_of_one_that_was_not_committed() {
     for commit in [0, index] {
         let mut disk = disk.clone();
         overwrite(&mut disk, b"other", commit);
-        let mut rig = Rig::recover(disk).expect("nothing is damaged").0;
-        assert_eq!(bodies(&mut rig, "s"), ["kept", "other"], "what is dead lies between them");
+        let mut rig = Rig::recover(disk).expect("the log is intact").0;
+        assert_eq!(bodies(&mut rig, "s"), ["kept", "other"], "the overwritten record between them is skipped");
         rig.append("s", &[b"later"]);
-        let mut again = Rig::recover(rig.disk).expect("nothing is damaged").0;
+        let mut again = Rig::recover(rig.disk).expect("the log is intact").0;
         assert_eq!(bodies(&mut again, "s"), ["kept", "other", "later"]);
     }
 }
 
 #[test]
 fn what_was_committed_is_not_overwritten() {
-    let mut rig = Rig::recover(cut_short()).expect("nothing is damaged").0;
+    let mut rig = Rig::recover(cut_short()).expect("the log is intact").0;
     rig.append("s", &[b"later"]);
     let mut disk = rig.disk;
-    // The promise that comes with it says that the entry before is committed.
+    // The second overwrite's hard state marks its entry as committed.
     overwrite(&mut disk, b"other", 0);
     overwrite(&mut disk, b"another", u64::MAX);
-    let mut rig = Rig::recover(disk.clone()).expect("nothing is damaged").0;
+    let mut rig = Rig::recover(disk.clone()).expect("the log is intact").0;
     assert_eq!(bodies(&mut rig, "s"), ["kept", "in flight", "another"]);
     overwrite(&mut disk, b"too late", 0);
-    let refusal = Rig::recover(disk).err().expect("it contradicts what was promised");
+    let refusal = Rig::recover(disk).err().expect("a committed entry was overwritten");
     assert!(refusal.text.contains("has entry"), "{refusal}");
 }
 
@@ -125,18 +125,18 @@ fn a_new_term_sees_nothing_that_was_promised_in_another() {
     let neighbour = (0..).map(|n| format!("new{n}")).find(|name| target(name).group == target("s").group);
     let neighbour = neighbour.expect("there are few groups");
     rig.send(Op::Append(append_op(&neighbour, batch(&[b"z"]))));
-    let at = rig.shard.state.group(target("s").group).expect("ours");
+    let at = rig.shard.state.group(target("s").group).expect("the group is on this shard");
     let group = &mut rig.shard.state.groups[at];
     let seen = |group: &Group| {
         let id = |name: &str| group.find(BasinId(1), &StreamName::try_from(name).expect("valid"));
-        let next = |id: StreamId| group.view(id).expect("it is there").next().seq_num;
+        let next = |id: StreamId| group.view(id).expect("the stream exists").next().seq_num;
         (id("s").map(next), id(&neighbour).is_some())
     };
     assert_eq!(seen(group), (Some(2), true));
     let (applied_index, applied_term) = (group.applied_index, group.applied_term);
     let hard_state = group.replica.hard_state();
     group.lead = None;
-    assert_eq!(seen(group), (Some(1), false), "a follower knows what is agreed");
+    assert_eq!(seen(group), (Some(1), false), "a follower sees only applied state");
     let restored = Restored { hard_state, applied_index, applied_term, entries: vec![] };
     group.replica = Replica::sole(restored);
     group.overwrite(applied_index + 1, lsn);

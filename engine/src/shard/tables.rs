@@ -1,12 +1,14 @@
-//! Index entries leave memory: the rows of a segment that the writer has left become a table, tables become larger ones, and
-//! what is dead in them is counted, so that its segments come free.
+//! Index flush and compaction, as in an LSM tree.
+//!
+//! When the writer has left a segment and all of it is applied, its in-memory index entries are flushed to a sorted
+//! table. Tables are merged into larger ones, and a liveness scan counts their dead rows so that segments can be freed.
 //!
 //! ```text
-//! segment left and applied -> rows, portion by portion -> Build -> List -> in force -> entries leave memory
-//!                          eight tables of one level    -> Merge -> List -> in force -> old ones are removed
+//! segment closed and applied -> rows, in batches -> Build -> List -> active -> entries evicted from memory
+//!                  eight tables of one level     -> Merge -> List -> active -> old tables removed
 //! ```
 //!
-//! One job is under way at a time. What takes long goes in portions, with a pause between two.
+//! One job runs at a time. Long work is split into batches, and the shard yields between them. See ADR 0010.
 
 mod sweep;
 
@@ -26,48 +28,51 @@ use crate::shard::read::Waiting;
 use crate::shard::work::{LEFT, StepKind};
 use crate::stream::index::ENTRY_BYTES;
 
-/// A stream of this shard.
+/// The group and ID of a stream on this shard.
 type Whose = (GroupId, StreamId);
 
-/// The tables of a shard, and what is being done about them.
+/// The index tables of a shard and the state of their maintenance.
 #[derive(Debug)]
 pub(crate) struct Tables {
     set: Set,
     pub(crate) cache: BlockCache,
-    /// By segment whose entries are in memory: the streams that have any, some of them twice.
+    /// For each unflushed segment, the streams with index entries in it. A stream may be listed twice.
     hot: BTreeMap<SegmentNo, Listed>,
-    /// Entries of segments up to here are in tables.
+    /// The last segment whose index entries are in tables.
     left: SegmentNo,
     work: Work,
-    /// Nothing is begun before this time, after a failure.
+    /// The earliest time for the next job after a failure.
     retry_at_us: Option<u64>,
-    /// The last work failed for want of descriptors or memory.
+    /// True if the last job failed for lack of file descriptors or memory.
     is_short_of_means: bool,
-    /// Something may be there to be merged or removed.
+    /// True if there may be tables to merge or remove.
     is_untidy: bool,
     sweep: Option<Box<Sweep>>,
-    /// When the last sweep was begun, and when it ended.
+    /// The start and end time of the last liveness scan.
     swept_us: (u64, u64),
-    /// About so many metered bytes have died since.
+    /// The approximate metered bytes that have died since the last scan.
     dead_bytes: u64,
-    /// And so many in the segment whose table is being made: rows may point at them all the same. 0 when none is.
+    /// The metered bytes that have died in the segment whose table is being built, and that the table may still have
+    /// rows for. 0 if no table is being built.
     dead_meanwhile_bytes: u64,
-    /// The last sweep found so many trimmed ones that are kept for readers: they die without another trim.
+    /// The trimmed bytes that the last scan found to be in their grace period. They die without another trim.
     kept_bytes: u64,
-    /// A look for what is dead has failed for want of descriptors or memory, and no sweep has ended since.
+    /// True if a read to find dead data failed for lack of file descriptors or memory, and no scan has completed since.
     cannot_look: bool,
     is_pausing: bool,
-    /// Tables with a block that could not be read. What their segments have is not known, and they stay until it can be.
+    /// The tables with an unreadable block. The liveness of their segments is unknown, so those are kept until the
+    /// tables can be read.
     damaged: BTreeSet<TableId>,
-    /// The next sweep leaves these out: the last one came no further.
+    /// True if the next scan skips the corrupt tables, because the last scan failed on one.
     leaves_damaged_out: bool,
-    /// Streams in which what has expired is looked for.
+    /// The streams with an expiry search in progress.
     pub(crate) expiries: BTreeSet<Whose>,
     merges_total: u64,
     moves: u64,
 }
 
-/// Streams in the order in which they were listed. In portions: one long list would be copied in a single step whenever it grows.
+/// A list of streams in insertion order. It is stored in chunks, because growing one long vector would copy it in a
+/// single step.
 #[derive(Debug, Default)]
 struct Listed(Vec<Vec<Whose>>);
 
@@ -83,32 +88,32 @@ impl Listed {
         self.0.last().map_or(0, |last| (self.0.len() - 1) * ROWS_MAX + last.len())
     }
 
-    /// Those from this position on.
+    /// Returns the streams from position `at` on.
     fn from(&self, at: usize) -> impl Iterator<Item = &Whose> {
         self.0.iter().skip(at / ROWS_MAX).flatten().skip(at % ROWS_MAX)
     }
 }
 
-/// What is under way.
+/// The table job in progress.
 #[derive(Debug)]
 enum Work {
     None,
-    /// Rows of a segment are given away, from this position of its list on.
+    /// A segment's rows are being sent to the index builder, from this position in its stream list.
     Rows(SegmentNo, usize),
     Building(SegmentNo),
-    /// Entries of a segment leave memory, from this position of its list on.
+    /// A segment's entries are being evicted from memory, from this position in its stream list.
     Leaving(SegmentNo, usize),
     Merging(Vec<TableId>),
-    /// This list may be made durable once the log is, up to some byte behind this place: see [`Shard::list_tables`].
+    /// This table list waits until the log is durable past this LSN. See [`Shard::commit_table_list`].
     Promising(Lsn, Box<NewList>),
-    /// This list is being made durable.
+    /// This table list is being written.
     Listing(Box<NewList>),
     Removing,
-    /// What was given away is taken back.
+    /// The index builder is discarding the rows of a failed build.
     Forgetting,
 }
 
-/// A list, with the table that is new in it, and the segment that it is of.
+/// A new table list, with the table that it adds and the segment that was flushed, if any.
 type NewList = (Manifest, Option<Table>, Option<SegmentNo>);
 
 impl Tables {
@@ -125,7 +130,7 @@ impl Tables {
             is_untidy: true,
             sweep: None,
             swept_us: (0, 0),
-            // Nobody remembers what has died since rows were counted.
+            // The dead bytes since the last scan are unknown after a restart.
             dead_bytes: u64::from(has_tables),
             dead_meanwhile_bytes: 0,
             kept_bytes: 0,
@@ -139,42 +144,44 @@ impl Tables {
         }
     }
 
-    /// Entries of this segment and those before it are in tables.
+    /// Returns the last segment whose index entries are in tables.
     pub(crate) const fn left(&self) -> SegmentNo {
         self.left
     }
 
-    /// A stream has an entry in this segment.
+    /// Records that a stream has an index entry in this segment.
     pub(crate) fn list(&mut self, segment: SegmentNo, whose: Whose) {
         self.hot.entry(segment).or_default().push(whose);
     }
 
-    /// Whether a stream has an entry in this segment.
+    /// Returns true if any stream has an in-memory index entry in this segment.
     pub(crate) fn has_hot(&self, segment: SegmentNo) -> bool {
         self.hot.get(&segment).is_some_and(|listed| listed.len() > 0)
     }
 
-    /// Something was moved to this segment, and has rows in its table.
+    /// Schedules a segment for flushing even if it has no index entries, for example because rows were relocated to it.
     pub(crate) fn expect_rows(&mut self, segment: SegmentNo) {
         self.hot.entry(segment).or_default();
     }
 
-    /// How often rows of what was moved took the place of others: a search that began before may find what is no longer there.
+    /// Returns the number of times that relocated rows have superseded others. A search that started at a lower value
+    /// may find stale locations.
     pub(crate) const fn moves(&self) -> u64 {
         self.moves
     }
 
-    /// About so many metered bytes died whose entries had left memory.
+    /// Records the death of approximately this many metered bytes that are indexed in tables.
     pub(crate) const fn died(&mut self, metered_bytes: u64) {
         self.dead_bytes = self.dead_bytes.saturating_add(metered_bytes);
     }
 
-    /// Nobody has counted what is live in some segment.
+    /// Requests a liveness scan, because some segment's live data has not been counted.
     fn leave_uncounted(&mut self) {
         self.dead_bytes = self.dead_bytes.max(1);
     }
 
-    /// An entry is gone that was in memory. Its segment's table may have a row of it: `is_pinned` while that is being made.
+    /// Records the removal of an in-memory index entry, which may also have a row in its segment's table. `is_pinned`
+    /// is true while that table is being built.
     pub(crate) fn released(&mut self, segment: SegmentNo, is_pinned: bool, metered_bytes: u32) {
         if is_pinned {
             self.dead_meanwhile_bytes += u64::from(metered_bytes);
@@ -183,49 +190,50 @@ impl Tables {
         }
     }
 
-    /// Nothing that has left memory is kept for readers any more.
+    /// Records that no trimmed rows are in their grace period any more.
     pub(crate) fn none_is_kept(&mut self) {
         let kept_bytes = std::mem::take(&mut self.kept_bytes);
         self.died(kept_bytes);
     }
 
-    /// Whether several segments wait for their tables, beside the one that is written.
+    /// Returns true if several closed segments are waiting to be flushed.
     pub(crate) fn is_behind(&self) -> bool {
         self.hot.len() > BEHIND_SEGMENTS
     }
 
-    /// Whether what is dead is being looked for, or will be in a moment.
+    /// Returns true if a liveness scan for known dead data is running or about to start.
     pub(crate) fn is_emptying(&self) -> bool {
-        // A single byte stands for what nobody knows.
+        // A count of one byte only means that the amount is unknown.
         self.dead_bytes > 1
             || self.dead_meanwhile_bytes > 0
             || self.sweep.as_ref().is_some_and(|sweep| sweep.dead_bytes > 1)
     }
 
-    /// Whether segments stay in use because their tables cannot be made, or not be read, for want of descriptors or memory.
+    /// Returns true if segments stay in use because their tables cannot be built or read for lack of file descriptors
+    /// or memory.
     pub(crate) fn is_short_of_means(&self) -> bool {
         self.cannot_look || (self.is_short_of_means && self.hot.len() > 1)
     }
 
-    /// A read that might have found something dead failed for want of descriptors or memory.
+    /// Records that a read to find dead data failed for lack of file descriptors or memory.
     pub(crate) fn could_not_look(&mut self) {
         self.cannot_look = true;
-        // Only the end of a sweep says that it is over: there has to be one.
+        // Only a completed scan clears the flag, so request one.
         self.leave_uncounted();
     }
 
-    /// The tables in force.
+    /// Returns the IDs of the active tables.
     pub(crate) fn ids(&self) -> impl Iterator<Item = TableId> + '_ {
         self.set.manifest().tables().iter().map(|table| table.id)
     }
 
-    /// The rows of each segment, as the tables have them.
+    /// Returns the number of rows that the tables have for each segment.
     pub(crate) fn tallies(&self) -> impl Iterator<Item = (SegmentNo, u64)> {
         let tables = self.set.manifest().tables().iter().filter_map(|info| self.set.table(info.id));
         tables.flat_map(|table| table.files()).map(|tally| (SegmentNo(tally.file.0), tally.rows_count))
     }
 
-    /// Bytes of memory that tables take, without the cache.
+    /// Returns the bytes of memory used by the tables, excluding the block cache.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.set.memory_bytes()
     }
@@ -234,7 +242,7 @@ impl Tables {
         self.set.manifest().tables().len()
     }
 
-    /// Those that cannot be read as a whole.
+    /// Returns the number of active tables with an unreadable block.
     pub(crate) fn damaged_count(&self) -> usize {
         self.ids().filter(|id| self.damaged.contains(id)).count()
     }
@@ -247,22 +255,22 @@ impl Tables {
         self.retry_at_us
     }
 
-    /// Begins a search for rows of a stream in these segments.
+    /// Starts a search for a stream's rows in these segments.
     pub(crate) fn lookup(&self, seek: Seek, (first, last): (SegmentNo, SegmentNo)) -> Lookup {
         self.set.lookup(seek, FileId(first.0)..=FileId(last.0))
     }
 
-    /// Proves a block that was fetched, and keeps it.
+    /// Verifies a fetched block and adds it to the cache.
     pub(crate) fn take(&mut self, at: BlockAt, bytes: &[u8]) -> Result<Block, String> {
         let damaged =
             |what: &dyn std::fmt::Display| format!("table {:016x}.tbl, block {}: {what}", at.table.0, at.block);
-        let Some(table) = self.set.table(at.table) else { return Err(damaged(&"the table is gone")) };
+        let Some(table) = self.set.table(at.table) else { return Err(damaged(&"the table no longer exists")) };
         let block = table.block(at.block, bytes).map_err(|unreadable| damaged(&unreadable))?;
         self.cache.insert(at, block.clone());
         Ok(block)
     }
 
-    /// The tables in force that have rows of a segment.
+    /// Returns the active tables that have rows for a segment.
     pub(crate) fn speaking_for(&self, segment: SegmentNo) -> Vec<Arc<Table>> {
         let file = FileId(segment.0);
         let infos = self.set.manifest().tables().iter().filter(|info| info.files().contains(&file));
@@ -270,14 +278,14 @@ impl Tables {
         tables.filter(|table| table.files().iter().any(|tally| tally.file == file)).cloned().collect()
     }
 
-    /// Where a block is in its table's file; `None` when the table is gone.
+    /// Returns a block's offset in its table file, or `None` if the table no longer exists.
     pub(crate) fn offset(&self, at: BlockAt) -> Option<u64> {
         self.set.table(at.table).map(|table| table.offset(at.block))
     }
 }
 
 impl Shard {
-    /// Does what is to be done about tables; cheap when that is nothing.
+    /// Starts any table job or liveness scan that is due. Cheap when there is none.
     pub(crate) fn mind_tables(&mut self, now: Now, effects: &mut Effects) {
         if !self.trimmed.has_cold() {
             self.tables.none_is_kept();
@@ -294,23 +302,24 @@ impl Shard {
         }
     }
 
-    /// What is being done about tables, in words for the simulator.
+    /// Describes the shard's background work for the simulator's diagnostics.
     #[must_use]
     pub fn doing(&self) -> String {
         let Tables { hot, left, work, retry_at_us, dead_bytes, swept_us, sweep, .. } = &self.tables;
         let hot: Vec<_> = hot.iter().map(|(segment, listed)| (segment.0, listed.len())).collect();
         let work = match work {
-            Work::None => "nothing is made",
-            Work::Rows(..) | Work::Building(_) => "a table is made",
-            Work::Leaving(..) => "entries leave",
-            Work::Merging(_) => "tables are merged",
-            Work::Promising(..) | Work::Listing(_) => "a list is made durable",
-            Work::Removing | Work::Forgetting => "something is forgotten",
+            Work::None => "idle",
+            Work::Rows(..) | Work::Building(_) => "building a table",
+            Work::Leaving(..) => "evicting entries",
+            Work::Merging(_) => "merging tables",
+            Work::Promising(..) | Work::Listing(_) => "writing the table list",
+            Work::Removing | Work::Forgetting => "cleaning up",
         };
         let is_sweeping = sweep.is_some();
         format!(
-            "entries of {hot:?} (segments, streams) in memory, those up to {} in tables; {work}, again at {retry_at_us:?}; \
-             {dead_bytes} B dead, swept {swept_us:?}, sweeping {is_sweeping}; {}; {}; {}; {}",
+            "unflushed (segment, streams) {hot:?}, indexed through segment {}; {work}, retry at \
+             {retry_at_us:?}; {dead_bytes} B dead, last scan {swept_us:?}, scanning {is_sweeping}; {}; {}; {}; \
+             {}",
             left.0,
             self.space.doing(),
             self.cleaner.doing(),
@@ -319,15 +328,16 @@ impl Shard {
         )
     }
 
-    /// The first segment whose entries are in memory, if all of it is applied and the log goes on behind it for sure.
+    /// Returns the oldest unflushed segment, if it is completely applied and the log durably continues after it.
     fn next_to_leave(&self) -> Option<SegmentNo> {
         let next = *self.tables.hot.first_key_value()?.0;
-        // Something behind it is durable: else a crash may have the log go on in it, and its table would lack that.
+        // A later extent must be durable. Otherwise the log could resume in this segment after a crash, and the table
+        // would miss the new entries.
         let is_left = planted!(self.geometry.end(next) < self.applied_to(), TableTooSoon => true);
         (self.space.current() != Some(next) && is_left).then_some(next)
     }
 
-    /// Whether that segment has copied records which no checkpoint knows of.
+    /// Returns true if the next segment to flush has snapshot records that no checkpoint covers.
     pub(crate) fn table_waits_for_checkpoint(&self) -> bool {
         self.tables.hot.keys().next().is_some_and(|next| self.peers.copies.may_forget(*next))
             && self.next_to_leave().is_some()
@@ -336,13 +346,13 @@ impl Shard {
     fn begin_table(&mut self, effects: &mut Effects) {
         if let Some(segment) = self.next_to_leave().filter(|next| !self.peers.copies.may_forget(*next)) {
             if !self.space.has(segment) {
-                // All that it had is gone, and it is used again.
+                // All of its records are dead, and the segment has been recycled.
                 self.tables.hot.remove(&segment);
                 return;
             }
             self.space.pin(segment);
             self.tables.work = Work::Rows(segment, 0);
-            // Whatever else it was about is the lesser part of it.
+            // The flush dominates the step's work, whichever event started it.
             self.work.turns_into(StepKind::Tables);
             return self.give_rows(effects);
         }
@@ -360,9 +370,9 @@ impl Shard {
         self.tables.is_untidy = false;
     }
 
-    /// Gives away some rows of the segment that leaves memory, or asks for its table.
+    /// Sends the next batch of a segment's rows to the index builder, or requests the table after the last batch.
     fn give_rows(&mut self, effects: &mut Effects) {
-        let Work::Rows(segment, at) = self.tables.work else { unreachable!("rows are given of a segment") };
+        let Work::Rows(segment, at) = self.tables.work else { unreachable!("no segment is being flushed") };
         let listed = self.tables.hot.get(&segment);
         let listed_count = listed.map_or(0, Listed::len);
         let moved = self.cleaner.moved_to(segment);
@@ -374,7 +384,7 @@ impl Shard {
                 break;
             }
             next += 1;
-            let place = self.state.group(*group).expect("what is listed is of a group of this shard");
+            let place = self.state.group(*group).expect("listed streams belong to a group of this shard");
             if let Some(stream) = self.state.groups[place].agreed.catalog.get(*id) {
                 rows.extend(stream.index.rows((*group, *id), segment, stream.tail, self.geometry));
             }
@@ -425,7 +435,7 @@ impl Shard {
                     self.leave(segment, 0, effects);
                 }
             },
-            // Nothing is left of them, but a start would look for them until the next checkpoint is in force.
+            // The inputs have no live rows, but recovery needs them until the next checkpoint is committed.
             Work::Merging(inputs) if built.is_none() && self.are_wanted(&inputs) => {
                 self.tables.retry_at_us = Some(now.mono_us + WANTED_RETRY_US);
             }
@@ -436,13 +446,15 @@ impl Shard {
             }
             Work::Removing => self.tables.is_short_of_means = false,
             Work::Forgetting => {}
-            Work::None | Work::Leaving(..) | Work::Promising(..) => unreachable!("what ends was begun"),
+            Work::None | Work::Leaving(..) | Work::Promising(..) => unreachable!("a table job completed, but none was in progress"),
         }
         self.go_on(now, effects);
     }
 
-    /// Work failed; nothing of it is in force, and it is begun again later. But a list may be in force all the same: before anything else
-    /// is done to tables the same one has to be, or a start may look for a table that is gone, or is another.
+    /// Handles a failed table job, which has no effect and is retried later.
+    ///
+    /// A table list whose write failed may nevertheless be on disk. The same list must be written successfully before
+    /// any other table job, or recovery could look for a table that was removed or replaced.
     pub(crate) fn table_failed(&mut self, now: Now, is_shortage: bool, effects: &mut Effects) {
         self.tables.is_short_of_means = is_shortage;
         self.tables.retry_at_us = Some(now.mono_us + RETRY_US);
@@ -455,7 +467,7 @@ impl Shard {
         self.tables.dead_meanwhile_bytes = 0;
         self.space.unpin();
         if matches!(failed, Work::Merging(_)) {
-            // One of them may be damaged: a sweep finds out.
+            // An input may be corrupt. A liveness scan will find out.
             self.tables.leave_uncounted();
         }
         if matches!(failed, Work::Rows(..) | Work::Building(_)) {
@@ -464,9 +476,11 @@ impl Shard {
         }
     }
 
-    /// Makes a list of tables durable, and before that, how far each group is applied: a table has no rows of what was trimmed by now, so
-    /// no start may find the group as it was before, as one might that has to be told by others what is committed. Who is alone today may be
-    /// one of three when it starts again.
+    /// Writes a new table list, after first recording each group's applied index in the log.
+    ///
+    /// A table omits the rows that are already trimmed, so recovery must never see a group in an earlier state. That
+    /// could happen to a replica that relies on its peers for the commit index. A single node does the same, because it
+    /// may restart as part of a cluster.
     fn list_tables(
         &mut self,
         table: Option<Table>,
@@ -476,7 +490,7 @@ impl Shard {
     ) {
         let add = table.iter().map(|table| *table.info()).collect();
         let manifest = self.tables.set.manifest().with(&Edit { add, remove });
-        let manifest = manifest.expect("tables are made in the order of segments, and of tables that are listed");
+        let manifest = manifest.expect("tables are built in segment order and merged only from listed tables");
         self.tables.work = Work::Promising(self.writer.end(), Box::new((manifest, table, segment)));
         (self.stage.tells_applied, self.stage.must_seal) = (true, true);
         self.list_what_may_be(effects);
@@ -494,10 +508,10 @@ impl Shard {
         }
     }
 
-    /// A list of tables is durable: it is in force.
+    /// Activates a table list that has become durable.
     fn install(&mut self, manifest: Manifest, table: Option<Table>, segment: Option<SegmentNo>, effects: &mut Effects) {
         let tallies: Vec<_> = table.iter().flat_map(Table::files).map(|file| (file.file, file.rows_count)).collect();
-        self.tables.set.install(manifest, table).expect("the table that is new was just made");
+        self.tables.set.install(manifest, table).expect("the new table was just built");
         self.tables.is_short_of_means = false;
         self.tables.is_untidy = true;
         match segment {
@@ -506,14 +520,14 @@ impl Shard {
                     self.space.set_rows(SegmentNo(file.0), rows_count);
                 }
                 self.space.unpin();
-                // Much of it may have died before it had a table.
+                // Many of its rows may have died before the table was built.
                 self.tables.leave_uncounted();
                 let dead_bytes = std::mem::take(&mut self.tables.dead_meanwhile_bytes);
                 self.tables.died(dead_bytes);
                 if let Some(held) = self.cleaner.let_go(segment) {
                     self.space.release(held);
                     self.tables.moves += 1;
-                    // A sweep is to find that there is nothing left where it was.
+                    // Trigger a liveness scan, which will find the source segments empty.
                     self.tables.died(self.geometry.segment_bytes / 2);
                 }
                 self.leave(segment, 0, effects);
@@ -522,7 +536,7 @@ impl Shard {
         }
     }
 
-    /// Some entries of a segment leave memory, since its table is in force.
+    /// Evicts a batch of a segment's index entries from memory, now that its table is active.
     fn leave(&mut self, segment: SegmentNo, at: usize, effects: &mut Effects) {
         self.tables.left = segment;
         self.tier.look();
@@ -531,7 +545,7 @@ impl Shard {
         let mut left_count = 0;
         for (group, id) in listed.from(at).take(ROWS_MAX) {
             next += 1;
-            let place = self.state.group(*group).expect("what is listed is of a group of this shard");
+            let place = self.state.group(*group).expect("listed streams belong to a group of this shard");
             let Some(stream) = self.state.groups[place].agreed.catalog.get_mut(*id) else { continue };
             if let Some(sweep) = self.tables.sweep.as_mut().filter(|_| !self.config.voters.is_sole()) {
                 sweep.misses((*group, *id), stream.index.first_hot(stream.tail.seq_num));
@@ -552,14 +566,14 @@ impl Shard {
         }
     }
 
-    /// Whether one of these tables speaks for a segment that the checkpoint in force lists.
+    /// Returns true if one of these tables covers a segment that the active checkpoint lists.
     fn are_wanted(&self, tables: &[TableId]) -> bool {
         let files = self.live_files();
         let tables = tables.iter().filter_map(|id| self.tables.set.table(*id));
         tables.flat_map(|table| table.files()).any(|tally| files.binary_search(&tally.file).is_ok())
     }
 
-    /// Unlists tables that point into no segment that holds anything; whether there was one.
+    /// Removes from the list all tables that cover no live segment. Returns true if there were any.
     fn drop_empty_tables(&mut self, effects: &mut Effects) -> bool {
         let files: Vec<FileId> = self.live_files();
         let has_any = |range: std::ops::RangeInclusive<FileId>| {
@@ -574,7 +588,7 @@ impl Shard {
         true
     }
 
-    /// Segments that rows of tables point into, or did when the checkpoint in force was made: a start looks for their tables.
+    /// Returns the segments that table rows refer to, now or in the active checkpoint. Recovery needs their tables.
     fn live_files(&self) -> Vec<FileId> {
         self.space.files().into_iter().map(|segment| FileId(segment.0)).collect()
     }
@@ -582,10 +596,10 @@ impl Shard {
     fn begin_merge(&mut self, effects: &mut Effects) -> bool {
         let manifest = self.tables.set.manifest();
         let files = self.live_files();
-        // A table whose rows mostly point nowhere is made again without them.
+        // Rewrite a table whose rows mostly refer to freed segments.
         let mostly_gone = || {
             manifest.tables().iter().filter(|info| !self.tables.damaged.contains(&info.id)).find(|info| {
-                let table = self.tables.set.table(info.id).expect("what is listed is open");
+                let table = self.tables.set.table(info.id).expect("listed tables are open");
                 let live = table.files().iter().filter(|tally| files.binary_search(&tally.file).is_ok());
                 let live: u64 = live.map(|tally| tally.rows_count).sum();
                 info.rows_count >= REMADE_ROWS_MIN && live < info.rows_count / 2
@@ -598,7 +612,7 @@ impl Shard {
                 None => return false,
             },
         };
-        let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("what is listed is open");
+        let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
         let job = MergeJob { id: manifest.next_id(), level, inputs: inputs.iter().map(open).collect(), files };
         effects.push(Effect::Table(TableJob::Merge(job)));
         self.tables.work = Work::Merging(inputs);
@@ -611,7 +625,7 @@ impl Shard {
         }
     }
 
-    /// Others have had their turn: goes on with what was begun.
+    /// Continues batched work after the shard has yielded to other events.
     pub(crate) fn resumed(&mut self, now: Now, effects: &mut Effects) {
         self.tables.is_pausing = false;
         if let Work::Leaving(segment, at) = self.tables.work {
@@ -622,7 +636,7 @@ impl Shard {
         }
     }
 
-    /// Asks for blocks of a table.
+    /// Starts a read of table blocks.
     pub(crate) fn read_table(
         &mut self,
         waiting: Waiting,
@@ -637,19 +651,18 @@ impl Shard {
     }
 }
 
-/// What tables are read by.
+/// The size of a table block, the unit of table reads.
 pub(crate) const TABLE_BLOCK_BYTES: u32 = 4096;
 const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table::BLOCK_BYTES == BLOCK_BYTES);
-/// Rows of one portion: some hundred microseconds of work.
+/// The number of rows in one batch, which takes a few hundred microseconds.
 const ROWS_MAX: usize = 1024;
-/// Rows that a sweep looks at in one portion.
+/// The number of rows that a scan visits in one batch.
 pub(crate) const SWEEP_LOOKS: u32 = 2048;
-/// Pause after work on tables has failed.
+/// The delay after a failed table job.
 const RETRY_US: u64 = 1_000_000;
-/// Pause before tables of which nothing is left are looked at again.
+/// The delay before retrying the removal of empty tables that the checkpoint still needs.
 const WANTED_RETRY_US: u64 = 10_000_000;
-/// Segments whose entries are in memory as long as all goes well: the one that is written, the one whose table is made, and one
-/// that waits for it.
+/// The normal maximum of unflushed segments: the one being written, the one being flushed, and one waiting.
 const BEHIND_SEGMENTS: usize = 3;
-/// Smaller tables are not worth being made again.
+/// The minimum number of rows that makes a table worth rewriting.
 const REMADE_ROWS_MIN: u64 = 1024;

@@ -1,4 +1,4 @@
-//! The shard as a whole, on disks in memory: what it acknowledges, shows, keeps and forgets.
+//! End-to-end tests of a shard on an in-memory disk: acknowledgement, visibility, durability and deletion.
 
 use model::config::{BasinConfig, StreamConfig};
 use model::{Failure, Position, Rejected, RetentionPolicy, Unavailable};
@@ -38,7 +38,7 @@ fn an_append_is_answered_only_when_durable_and_in_order_of_the_log() {
     rig.step(Event::BurstEnd);
     let second = rig.send(Op::Append(append_op("s", batch(&[&vec![2; 300_000]]))));
     rig.step(Event::BurstEnd);
-    assert_eq!(rig.writes.len(), 2, "a large extent goes out beside another");
+    assert_eq!(rig.writes.len(), 2, "a large extent is written concurrently with another");
     rig.end_write(1);
     assert!(rig.replies.is_empty(), "the second is durable, the first is not");
     let tail = rig.send(Op::CheckTail { target: target("s"), create: None });
@@ -76,7 +76,7 @@ fn a_failed_condition_is_told_when_what_it_was_judged_against_is_durable() {
     rig.step(Event::BurstEnd);
     assert!(!rig.replies.contains_key(&failed), "record 1 is not durable yet");
     rig.end_write(0);
-    assert_eq!(rejected(rig.replies.remove(&failed).expect("told now")), Rejected::SeqNumMismatch(2));
+    assert_eq!(rejected(rig.replies.remove(&failed).expect("the reply is sent now")), Rejected::SeqNumMismatch(2));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_session_stops_at_its_first_failure() {
     let input = |match_seq_num| Op::Append(Append { match_seq_num, session, ..append_op("s", batch(&[b"x"])) });
     let tokens = [None, Some(9), None].map(|m| rig.send(input(m)));
     rig.settle();
-    let replies = tokens.map(|t| rig.replies.remove(&t).expect("answered"));
+    let replies = tokens.map(|t| rig.replies.remove(&t).expect("the request has a reply"));
     assert!(matches!(replies[0], Reply::Appended(_)));
     assert!(matches!(replies[1], Reply::Failed(Failure::Rejected(Rejected::SeqNumMismatch(1)))));
     assert!(matches!(replies[2], Reply::Failed(Failure::Unavailable(Unavailable::SessionPoisoned))));
@@ -115,7 +115,7 @@ fn fences_and_trims_take_effect_and_survive() {
         matches!(rejected(rig.append_if("s", None, Some("you"))), Rejected::FencingTokenMismatch(t) if t.as_str() == "me")
     );
     rig.ask(Op::Append(append_op("s", command("trim", &u64::MAX.to_be_bytes()))));
-    assert_eq!(numbers(&mut rig), Vec::<u64>::new(), "a trim beyond the tail is clamped to behind itself");
+    assert_eq!(numbers(&mut rig), Vec::<u64>::new(), "a trim beyond the tail is clamped to just after the trim command");
     assert_eq!(tail(&mut rig, "s"), 8);
 }
 
@@ -124,7 +124,7 @@ fn followers_wake_when_records_are_durable() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find(&followed).expect("no refusal").map(|(_, id)| id);
+    followed.incarnation = rig.shard.find(&followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let follow = Op::Follow(Follow { target: followed, from_seq_num: 1, limits });
     let waiting = rig.send(follow.clone());
@@ -141,7 +141,7 @@ fn followers_wake_when_records_are_durable() {
     assert!(!rig.replies.contains_key(&cancelled));
     let late = rig.send(follow);
     rig.settle();
-    assert!(matches!(rig.replies.remove(&late), Some(Reply::Read(_))), "what is there is answered at once");
+    assert!(matches!(rig.replies.remove(&late), Some(Reply::Read(_))), "existing records are returned immediately");
 }
 
 #[test]
@@ -149,13 +149,13 @@ fn a_deleted_stream_closes_its_readers_then_frees_its_name() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
     let mut followed = target("s");
-    followed.incarnation = rig.shard.find(&followed).expect("no refusal").map(|(_, id)| id);
+    followed.incarnation = rig.shard.find(&followed).expect("the lookup succeeds").map(|(_, id)| id);
     let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
     let waiting = rig.send(Op::Follow(Follow { target: followed, from_seq_num: 1, limits }));
     assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done));
-    assert!(matches!(rejected(rig.replies.remove(&waiting).expect("told")), Rejected::StreamDeleting(..)));
+    assert!(matches!(rejected(rig.replies.remove(&waiting).expect("the reader was notified")), Rejected::StreamDeleting(..)));
     assert!(matches!(rejected(rig.append("s", &[b"x"])), Rejected::StreamDeleting(..)));
-    assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done), "again is fine");
+    assert!(matches!(rig.ask(Op::DeleteStream { target: target("s") }), Reply::Done), "deletion is idempotent");
     rig.pass(3000);
     assert!(matches!(rejected(rig.tail("s")), Rejected::StreamNotFound(..)));
     assert_eq!(appended(rig.append("s", &[b"new"])).start.seq_num, 0);
@@ -176,7 +176,7 @@ fn a_deleted_basin_takes_its_streams_with_it() {
     assert_eq!(rig.shard.stats().streams_count, 0);
     assert!(
         matches!(rejected(rig.append("s1", &[b"x"])), Rejected::BasinDeleting(_)),
-        "the old incarnation stays gone"
+        "the old incarnation stays deleted"
     );
     assert!(matches!(rig.ask(create()), Reply::Basin(info, Provision::Created) if info.id == model::BasinId(2)));
     assert_eq!(rig.shard.index_bytes, 0);
@@ -228,7 +228,7 @@ fn a_basin_of_many_streams_goes_at_once_and_is_cleared_away_in_portions() {
         };
         assert!(matches!(rig.ask(list), Reply::Streams(page, false) if page.is_empty()), "all are gone at once");
         assert!(matches!(rejected(rig.append("s999", &[b"x"])), Rejected::BasinDeleting(_)));
-        // A checkpoint of this moment, and a crash.
+        // Take a checkpoint now, then crash.
         let mut effects = Effects::default();
         rig.shard.begin_checkpoint(&mut effects);
         rig.carry(&mut effects);
@@ -251,12 +251,12 @@ fn much_that_is_durable_at_once_is_applied_and_told_in_portions() {
         (0..10).map(|_| rig.send(Op::Follow(Follow { target: target("s"), from_seq_num: 1, limits }))).collect();
     let appends: Vec<u64> = (0..4500).map(|_| rig.send(Op::Append(append_op("s", batch(&[b"y"]))))).collect();
     assert_eq!(rig.writes.len(), 4, "as many extents as may be in flight, the rest waits");
-    // The first is the last to become durable: then all are.
+    // Complete the first write last, so that all extents become durable at once.
     while !rig.writes.is_empty() {
         rig.end_write(rig.writes.len().min(4) - 1);
     }
     let answered = |rig: &Rig| appends.iter().filter(|token| rig.replies.contains_key(token)).count();
-    assert!(answered(&rig) < 4500 && !rig.shard.is_idle(), "not all in the step that heard of it");
+    assert!(answered(&rig) < 4500 && !rig.shard.is_idle(), "the extents are applied over several steps");
     rig.pass(5);
     rig.settle();
     rig.pass(5);
@@ -317,27 +317,27 @@ fn a_basin_too_many_is_refused_until_one_is_gone_and_what_is_there_starts_anyway
     let ensure = |n| Op::EnsureBasin { basin: named(n), config: BasinConfig::default() };
     let full = Rejected::TooManyBasins { basins_max: 10 };
     let mut rig = Rig::new();
-    // Those on their way count.
+    // Pending creations count towards the limit.
     let made: Vec<u64> = (1..10).map(|n| rig.send(create(n))).collect();
     let refused = [rig.send(create(10)), rig.send(ensure(10))];
     rig.step(Event::BurstEnd);
-    assert!(refused.iter().all(|token| !rig.replies.contains_key(token)), "told when the others are durable");
+    assert!(refused.iter().all(|token| !rig.replies.contains_key(token)), "the rejections wait until the other basins are durable");
     rig.settle();
     assert!(made.iter().all(|token| matches!(rig.replies.remove(token), Some(Reply::Basin(_, Provision::Created)))));
-    refused.iter().for_each(|token| assert_eq!(rejected(rig.replies.remove(token).expect("answered")), full));
-    assert!(matches!(rig.ask(create(9)), Reply::Basin(_, Provision::Noop)), "what is there is no other");
+    refused.iter().for_each(|token| assert_eq!(rejected(rig.replies.remove(token).expect("the request has a reply")), full));
+    assert!(matches!(rig.ask(create(9)), Reply::Basin(_, Provision::Noop)), "an existing basin does not count again");
     assert!(matches!(rig.ask(ensure(9)), Reply::Basin(_, Provision::Noop)));
 
     let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
     assert_eq!(rejected(rig.ask(create(10))), full);
     assert!(matches!(rig.ask(Op::DeleteBasin { basin: named(3) }), Reply::Done));
-    assert_eq!(rejected(rig.ask(create(10))), full, "what is being deleted counts");
+    assert_eq!(rejected(rig.ask(create(10))), full, "a basin that is being deleted still counts");
     rig.pass(5000);
     assert!(matches!(rig.ask(create(10)), Reply::Basin(_, Provision::Created)));
     assert_eq!(rejected(rig.ask(create(3))), full);
 
     let fewer = ShardConfig { basins_max: 4, ..config() };
-    let (mut rig, _) = Rig::recover_with(fewer, rig.disk).expect("there may be more than may be made");
+    let (mut rig, _) = Rig::recover_with(fewer, rig.disk).expect("a log may have more basins than the limit");
     assert_eq!(rig.shard.state.groups[0].agreed.metadata.len(), 10);
     assert_eq!(rejected(rig.ask(create(3))), Rejected::TooManyBasins { basins_max: 4 });
 }
@@ -350,7 +350,7 @@ fn a_basin_that_is_going_takes_nothing_more_and_the_log_says_so_in_order() {
     }
     rig.ask(Op::DeleteStream { target: target("s9") });
     assert!(matches!(rig.ask(Op::DeleteBasin { basin: basin() }), Reply::Done));
-    // Sessions have seen nothing of it yet. Their appends come before, between and behind the drops of the groups.
+    // Sessions do not know about the deletion yet. Their appends arrive before, between and after the groups' drops.
     let mut tokens = Vec::new();
     for _ in 0..4 {
         for i in 0..20 {
@@ -367,7 +367,7 @@ fn a_basin_that_is_going_takes_nothing_more_and_the_log_says_so_in_order() {
     let done = tokens.iter().filter(|t| rig.replies.contains_key(t)).count();
     assert!(refused >= 20 && done == tokens.len(), "{refused} of {done}");
     rig.pass(2000);
-    let (rig, recovered) = Rig::recover(rig.disk).expect("the log contradicts nothing");
+    let (rig, recovered) = Rig::recover(rig.disk).expect("the log is consistent");
     assert_eq!((recovered.streams_count, rig.shard.stats().streams_count), (0, 0));
 }
 
@@ -380,7 +380,7 @@ fn the_end_of_a_session_stays_behind_its_appends() {
         let body = vec![b'b'; 900_000];
         Op::Append(Append { match_seq_num, session: Some(session), ..append_op("s", batch(&[&body])) })
     };
-    // More than the device takes at once, so that the last ones wait.
+    // Send more than can be in flight, so that the last appends are deferred.
     let first: Vec<u64> = (0..20).map(|_| rig.send(append(None))).collect();
     let failing = rig.send(append(Some(0)));
     let behind = rig.send(append(None));
@@ -393,7 +393,7 @@ fn the_end_of_a_session_stays_behind_its_appends() {
     for token in [failing, behind] {
         assert!(matches!(rig.replies[&token], Reply::Failed(_)), "{:?}", rig.replies[&token]);
     }
-    assert!(rig.shard.poisoned.is_empty(), "nobody ends this session again");
+    assert!(rig.shard.poisoned.is_empty(), "the ended session must not be poisoned again");
 }
 
 #[test]
@@ -435,7 +435,7 @@ fn a_full_log_stops_appends_and_goes_on_after_a_trim() {
     let stats = rig.shard.stats();
     assert_eq!((stats.log_full, stats.segments_max, stats.log_bytes_max), (1, 8, 6 * (8 << 20)));
     assert!(stats.log_bytes_used * 10 > stats.log_bytes_max * 8, "{} bytes are used", stats.log_bytes_used);
-    assert_eq!(rig.read_all("s", 0).len(), count, "reads go on");
+    assert_eq!(rig.read_all("s", 0).len(), count, "reads still work");
     appended(rig.ask(Op::Append(append_op("s", command("trim", &(count as u64).to_be_bytes())))));
     rig.pass(5000);
     let stats = rig.shard.stats();
@@ -486,7 +486,7 @@ fn no_space_on_the_device_stops_appends_until_there_is() {
     let body = vec![7; 1_000_000];
     while let Reply::Appended(_) = rig.append("s", &[&body]) {}
     assert!(matches!(rig.append("s", &[&body]), Reply::Failed(Failure::Unavailable(Unavailable::LogFull))));
-    assert_eq!(rig.shard.stats().log_full, 1, "the device has no room for another segment");
+    assert_eq!(rig.shard.stats().log_full, 1, "the disk has no space for another segment");
     rig.no_space = false;
     rig.pass(3000);
     appended(rig.append("s", &[&body]));
@@ -533,7 +533,7 @@ fn a_group_with_many_deadlines_does_not_hold_up_the_others() {
     assert!(left[0] > 0 && left[1] == 0, "{left:?}");
 }
 
-/// What a client may do to the rig.
+/// An action of a randomized test script.
 #[derive(Debug, Clone)]
 enum Act {
     Append(u8, u8, u16),
@@ -605,7 +605,7 @@ fn run(acts: &[Act]) -> (Rig, BTreeMap<String, BTreeMap<u64, Vec<u8>>>) {
     (rig, acked)
 }
 
-/// A crash: of every write in flight any subset of its 512-byte sectors is there.
+/// Returns the disk after a crash that persists an arbitrary subset of the 512-byte sectors of each write in flight.
 fn crash(rig: &Rig, keep: &[bool]) -> Disk {
     let mut disk = rig.disk.clone();
     let mut keep = keep.iter().cycle();
@@ -643,13 +643,13 @@ proptest! {
         more in prop::collection::vec(any::<u8>(), 0..4),
     ) {
         let (rig, acked) = run(&acts);
-        let (mut rig, _) = Rig::recover(crash(&rig, &keep)).expect("a crash is no damage");
+        let (mut rig, _) = Rig::recover(crash(&rig, &keep)).expect("a crash is not corruption");
         check_all(&mut rig, &acked);
-        // And it goes on: more appends, another crash at once.
+        // Append more, then crash again immediately.
         for i in &more {
             rig.append(&format!("s{}", i % 4), &[&[*i]]);
         }
-        let (mut rig, _) = Rig::recover(crash(&rig, &keep)).expect("a crash is no damage");
+        let (mut rig, _) = Rig::recover(crash(&rig, &keep)).expect("a crash is not corruption");
         check_all(&mut rig, &acked);
     }
 
@@ -661,7 +661,7 @@ proptest! {
     ) {
         let (mut rig, acked) = run(&acts);
         rig.settle();
-        // The last extent's durability is on disk once the idle extent is.
+        // The idle extent records that the last data extent is durable.
         rig.pass(50);
         let mut disk = rig.disk.clone();
         let end = rig.shard.geometry.offset(rig.shard.writer.end()) as usize;
@@ -669,7 +669,7 @@ proptest! {
         disk.segments.get_mut(&current).expect("exists")[4096 + place.index(end - 4096)] ^= 1 << bit;
         if let Ok((mut rig, _)) = Rig::recover(disk) {
             for (stream, records) in &acked {
-                // Damage before the checkpoint shows when it is read.
+                // Corruption before the checkpoint is found only by reads.
                 let mut next = 0;
                 while next < records.len() as u64 {
                     match rig.read(stream, ReadStart::SeqNum(next)) {
@@ -679,7 +679,7 @@ proptest! {
                                     prop_assert_eq!(&body, expected);
                                 }
                             }
-                            prop_assert!(reply.next_seq_num > next, "never silently less");
+                            prop_assert!(reply.next_seq_num > next, "records are never silently missing");
                             next = reply.next_seq_num;
                         }
                         Reply::Failed(Failure::Corrupt(_)) => break,

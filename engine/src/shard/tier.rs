@@ -1,12 +1,15 @@
-//! The tier: what has left memory is stored in a bucket, group by group, and then the log need not keep it.
+//! Tiered storage: uploads indexed segments to object storage, group by group, so that the log can evict them.
 //!
 //! ```text
-//! segment left, its table in force -> of each group led here: Cut -> stored -> ChangeChunks, an entry of the group
-//!   -> all groups have all of a segment in the tier -> it is let go of when the log gets short -> a checkpoint -> used again
+//! segment closed and indexed -> upload job for each group led here -> chunks stored -> ChangeChunks entry
+//!   -> all groups have uploaded the segment -> evicted when space is low -> checkpoint -> recycled
 //! ```
-//! A leader stores, and every replica lets go by itself: each knows up to which entry the tier has all of a group, and up to which entry
-//! each of its own segments has anything. Rows of segments that were let go of stay in tables: they say what there is, and how old,
-//! and reads look for the frames in the tier.
+//!
+//! Only the leader uploads, but each replica evicts independently. It knows up to which entry the tier has each group's
+//! records, and the last entry of each group in each of its own segments.
+//!
+//! The rows of evicted segments stay in the tables. They record which records exist and how old they are, and reads
+//! fetch the frames from the tier. See ADR 0023.
 
 mod catalog;
 mod collect;
@@ -47,45 +50,46 @@ use crate::shard::timer::earliest;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
-/// What a group has in the tier, as its replicas agree.
+/// The replicated state of a group's data in the tier.
 #[derive(Debug, Default)]
 pub(crate) struct Tiered {
-    /// Records of entries up to this one are in chunks, or were trimmed.
+    /// The records of entries up to this index are in chunks or have been trimmed.
     pub(crate) up_to: u64,
     pub(crate) chunks: IndexedChunkList,
 }
 
-/// Up to which entry each group has anything in each segment, by the group's position.
+/// The last entry of each group in each segment, by group index.
 ///
-/// Invariant: from segment to segment it never falls, but where it is [`UNKNOWN`]. Where a segment has no word of its own, or an unknown one, the
-/// next one that is known holds for it too.
+/// Invariant: the index never decreases from one segment to the next, except where it is [`UNKNOWN`]. If a segment's
+/// value is missing or unknown, the next known value is an upper bound for it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ends {
-    /// Of a log of which no segment is noted. Empty where there is no tier, and nothing is noted.
+    /// The indexes before the first recorded segment. Empty if there is no tier, in which case nothing is recorded.
     base: Box<[u64]>,
     segments: BTreeMap<SegmentNo, Box<[u64]>>,
-    /// Of groups that are partly copied: segments before this one have nothing behind this entry. That they have all up to it is not said.
+    /// Upper bounds for groups with a suspended snapshot install: segments before this one have no data after this
+    /// entry. They need not have all data up to it.
     bounds: BTreeMap<usize, (SegmentNo, u64)>,
 }
 
-/// What this replica does about the tier.
+/// The local state of tier uploads and maintenance.
 #[derive(Debug)]
 pub(crate) struct Tier {
-    /// All that segments up to here have is in the tier.
+    /// The last segment whose contents, and those of all earlier segments, are completely in the tier.
     through: SegmentNo,
-    /// Those up to here were let go of, as far as anything was in them.
+    /// The last segment that was evicted or was already empty.
     let_go_to: SegmentNo,
-    /// By the position of a group: what is under way for it. Few groups at a time, and of each one job.
+    /// The uploads in progress, by group index. A few groups upload at a time, with one job each.
     works: BTreeMap<usize, Work>,
-    /// Nothing is begun before this time, after a failure.
+    /// The earliest time for the next upload after a failure.
     retry_at_us: Option<u64>,
-    /// The segments left early since the backlog exceeded [`LEFT_EARLY_MAX`].
+    /// The number of segments closed early since the backlog exceeded [`BACKLOG_SEGMENTS`].
     backlog_flushes: u32,
-    /// What is stuck is tried again then.
+    /// The time at which blocked uploads are retried.
     unstick_us: Option<u64>,
-    /// Groups without new records are told then that the tier has all of them.
+    /// The time at which idle groups next record that the tier has all of their records.
     rest_us: Option<u64>,
-    /// There may be something to do.
+    /// True if there may be something to upload.
     is_untidy: bool,
     garbage: Garbage,
     catalogs: Catalogs,
@@ -93,44 +97,46 @@ pub(crate) struct Tier {
     scrub: Scrub,
     pub(crate) answers: Through,
     pub(crate) pace: Pace,
-    /// The segment that is written, and since when it has records.
+    /// The current segment, and the time since which it has had records.
     filling: (Option<SegmentNo>, Option<u64>),
-    /// The same of those behind `through` that were left.
+    /// The same time for each closed segment after `uploaded_through`.
     waiting_us: BTreeMap<SegmentNo, u64>,
 }
 
-/// What is under way for a group.
+/// The state of a group's upload.
 #[derive(Debug)]
 enum Work {
     Storing(Storing),
-    /// These are stored, and there was no room yet to tell their group of the first.
+    /// These chunks are uploaded, and the entry for the first one is waiting for space in the open extent.
     Stored(Storing, VecDeque<Stored>),
-    /// It is told of that by this entry.
+    /// The entry with this index records the first of these chunks.
     Telling(Storing, VecDeque<Stored>, u64),
-    /// What comes next, behind this, is damaged here, and others are asked for it.
+    /// The row after this key is corrupt locally and is being fetched from another replica.
     Mending(Storing, Option<Key>),
-    /// Nobody has lent it, and maybe it comes back while the log has room. Where all have said that they lack it: which row it is.
+    /// No replica supplied the corrupt row. The upload is retried while the log has space, in case it returns. The last
+    /// field is the row's key if all replicas confirmed that they lack it.
     Stuck(Storing, Option<Key>, Option<Key>),
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Storing {
     segment: SegmentNo,
-    /// The first of [`NAMES`].
+    /// The first of the job's [`CHUNK_IDS_PER_JOB`] chunk IDs.
     id: ChunkId,
-    /// What the segment has up to here was stored before.
+    /// The last row of the segment that an earlier job uploaded.
     after: Option<Key>,
 }
 
 impl Ends {
-    /// Of a log that has all up to these entries.
+    /// Creates the map for a log that has all entries up to the indexes in `base`.
     pub(crate) fn new(base: Box<[u64]>, mut segments: BTreeMap<SegmentNo, Box<[u64]>>) -> Self {
-        // A checkpoint of other groups is refused, but only once the log was looked at.
+        // A checkpoint with different groups is rejected, but only after the log has been scanned.
         segments.retain(|_, ends| ends.len() == base.len());
         Self { base, segments, bounds: BTreeMap::new() }
     }
 
-    /// An entry of a group was applied that lies in this segment. `None`: what lies there of the group is of no entry that can be told.
+    /// Records that a group's entry in this segment was applied. `None` means that the group's data there cannot be
+    /// attributed to an entry.
     pub(crate) fn note(&mut self, segment: SegmentNo, group: usize, index: Option<u64>) {
         if self.base.is_empty() {
             return;
@@ -146,18 +152,20 @@ impl Ends {
         }
     }
 
-    /// Segments before this one have nothing of a group behind this entry. An earlier word stands until the tier has come to it, or it never would.
+    /// Records that segments before this one have no data of a group after entry `index`. An earlier bound is kept
+    /// until the tier reaches it, or the tier might never catch up.
     pub(crate) fn bound(&mut self, segment: SegmentNo, group: usize, index: u64) {
         self.bounds.entry(group).or_insert((segment, index));
     }
 
-    /// Up to which entry a segment may have anything of a group; `None` when that is not known yet.
+    /// Returns an upper bound on a group's last entry in a segment, or `None` if none is known yet.
     fn of(&self, segment: SegmentNo, group: usize) -> Option<u64> {
         let bound = || self.bounds.get(&group).filter(|(before, _)| segment < *before).map(|(_, index)| *index);
         self.segments.range(segment..).map(|(_, ends)| ends[group]).find(|end| *end != UNKNOWN).or_else(bound)
     }
 
-    /// The entry up to which a group has nothing behind this segment; `None` when that is not known.
+    /// Returns the entry up to which all of a group's data is in this segment or earlier ones, or `None` if that is
+    /// unknown.
     fn whole(&self, segment: SegmentNo, group: usize) -> Option<u64> {
         self.segments.get(&segment).map(|ends| ends[group]).filter(|end| *end != UNKNOWN)
     }
@@ -189,23 +197,23 @@ impl Tier {
         }
     }
 
-    /// All that segments up to here have is in the tier.
+    /// Returns the last segment up to which the log is completely in the tier.
     pub(crate) const fn through(&self) -> SegmentNo {
         self.through
     }
 
-    /// Since when the oldest segment has records that the tier does not have all of.
+    /// Returns the time since which the oldest incompletely uploaded segment has had records.
     pub(crate) fn lacks_since_us(&self) -> Option<u64> {
         self.waiting_us.values().next().copied().or(self.filling.1)
     }
 
-    /// There may be something to do.
+    /// Requests a check for upload and compaction work.
     pub(crate) const fn look(&mut self) {
         self.is_untidy = true;
         self.merging.look();
     }
 
-    /// Chunks of a group that may be in the bucket, and in no list yet.
+    /// Returns the IDs of a group's chunks that may be in the bucket but are not in its chunk list yet.
     fn chunks_under_way(&self, group: usize) -> impl Iterator<Item = ChunkId> {
         self.works.get(&group).into_iter().flat_map(|work| {
             let (Work::Storing(storing)
@@ -217,12 +225,12 @@ impl Tier {
         })
     }
 
-    /// Groups of which something is under way. What is stuck is in nobody's way.
+    /// Returns the number of groups with an active upload. Blocked uploads do not count.
     fn busy_count(&self) -> usize {
         self.works.values().filter(|work| !matches!(work, Work::Stuck(..))).count()
     }
 
-    /// When what waits here is due.
+    /// Returns the earliest deadline of the tier's background work.
     fn next_us(&self, state: &State, is_draining: bool) -> Option<u64> {
         earliest(&[
             self.retry_at_us,
@@ -239,7 +247,7 @@ impl Tier {
 }
 
 impl Group {
-    /// Applies what a leader has done in the tier.
+    /// Applies a change that a leader made to the group's chunks.
     pub(crate) fn change_chunks(&mut self, put: Option<Chunk>, up_to: u64, gone: &[ChunkId]) {
         let tiered = &mut self.agreed.tiered;
         tiered.chunks.replace(gone, put);
@@ -248,12 +256,12 @@ impl Group {
 }
 
 impl Shard {
-    /// Tells whoever has the tier what is in it.
+    /// Publishes the chunk lists of all groups to the tier's I/O threads.
     pub(crate) fn show_tier(&self, effects: &mut Effects) {
         (0..self.state.groups.len()).for_each(|at| self.show_chunks(at, effects));
     }
 
-    /// The same of one group.
+    /// Publishes the chunk list of one group.
     pub(crate) fn show_chunks(&self, at: usize, effects: &mut Effects) {
         if self.config.has_tier {
             let Group { id, agreed, .. } = &self.state.groups[at];
@@ -261,7 +269,7 @@ impl Shard {
         }
     }
 
-    /// A group has a chunk more.
+    /// Publishes a chunk that was added to a group.
     pub(crate) fn chunk_put(&mut self, group: GroupId, chunk: Option<Chunk>, effects: &mut Effects) {
         if self.config.has_tier {
             self.tier.look();
@@ -270,7 +278,7 @@ impl Shard {
         }
     }
 
-    /// Does what is to be done about the tier; cheap when that is nothing.
+    /// Advances uploads and tier maintenance. Cheap when nothing is due.
     pub(crate) fn mind_tier(&mut self, now: Now, effects: &mut Effects) {
         if !self.config.has_tier {
             return;
@@ -314,8 +322,8 @@ impl Shard {
         }
     }
 
-    /// Leaves the segment that is written once it has had records for long enough, though there be room in it: only then do they go to the
-    /// tier, and what is lost with the last node is what was not there.
+    /// Closes the current segment early once its records are old enough. Only closed segments are uploaded, so this
+    /// bounds the data lost if every node is lost.
     fn leave_in_time(&mut self, now: Now, effects: &mut Effects) {
         let (current, has_backlog) = (self.space.current(), self.has_tier_backlog());
         if !has_backlog {
@@ -323,7 +331,7 @@ impl Shard {
         }
         if self.tier.filling.0 != current {
             let (left, since_us) = std::mem::replace(&mut self.tier.filling, (current, None));
-            // Of what waits at a start nobody knows how old it is.
+            // The age of segments that were pending at startup is unknown.
             let left = Some(left.unwrap_or_else(|| self.tables.left())).filter(|left| *left > self.tier.through);
             self.tier.waiting_us.extend(left.map(|left| (left, since_us.unwrap_or(now.mono_us))));
         }
@@ -345,27 +353,27 @@ impl Shard {
         if !self.writer.leave(&mut self.space) {
             return false;
         }
-        // It may have no records, and gets its turn nevertheless: what was done to streams is in it.
+        // Flush the segment even if it has no records, because it may contain control operations.
         current.into_iter().for_each(|left| self.tables.expect_rows(left));
         self.tier.answers.left_segment(&self.state);
         self.seal(now, effects);
         true
     }
 
-    /// Up to where the tier has what each group has, in words for the simulator.
+    /// Describes each group's upload progress for the simulator's diagnostics.
     pub(crate) fn tier_doing(&self) -> String {
         let Self { tier, state, .. } = self;
         let next = SegmentNo(tier.through.0 + 1);
         let groups = state.groups.iter().enumerate().map(|(at, group)| {
             let stored = group.lead.as_ref().map(|lead| lead.stored_to.0);
             let (end, up_to) = (state.ends.of(next, at), group.agreed.tiered.up_to);
-            format!("group {at} to {up_to} of {end:?} and {}, stored to {stored:?}", group.applied_index)
+            format!("group {at} tiered to {up_to}, segment end {end:?}, applied {}, uploaded through {stored:?}", group.applied_index)
         });
         let groups: Vec<_> = groups.collect();
-        format!("the tier has segments to {}: {}; {:?}", tier.through.0, groups.join(", "), tier.works)
+        format!("uploaded through segment {}: {}; {:?}", tier.through.0, groups.join(", "), tier.works)
     }
 
-    /// When that is due.
+    /// Returns the time at which the current segment is due to be closed early.
     fn next_flush_us(&self) -> Option<u64> {
         let is_ready = self.space.has_ready() && self.writer.may_seal();
         let is_wanted = || self.tier.answers.wants_segment(&self.state);
@@ -389,7 +397,7 @@ impl Shard {
         self.space.current().is_some_and(|current| current.0.saturating_sub(self.tier.through.0) > LEFT_EARLY_MAX)
     }
 
-    /// When [`Shard::mind_tier`] has something to do.
+    /// Returns the time at which [`Shard::poll_tier`] next has work.
     pub(crate) fn next_for_tier_us(&self) -> Option<u64> {
         if !self.config.has_tier {
             return None;
@@ -397,11 +405,11 @@ impl Shard {
         earliest(&[self.tier.next_us(&self.state, self.is_draining), self.next_flush_us()])
     }
 
-    /// Finds out up to where all that segments have is in the tier.
+    /// Advances the last segment up to which the log is completely in the tier.
     fn pass_tiered(&mut self) {
         let Self { tier, state, tables, space, .. } = self;
         if let Some(current) = space.current() {
-            // Of a group that is quiet, too, somebody has to say where it ends.
+            // Idle groups need a recorded end too.
             for at in 0..state.groups.len() {
                 let group = &state.groups[at];
                 if group.is_exact() && state.ends.whole(current, at).is_none() {
@@ -425,7 +433,8 @@ impl Shard {
         state.ends.segments = state.ends.segments.split_off(&SegmentNo(tier.through.0 + 1));
     }
 
-    /// Begins to store what a group that is led here has in a segment, behind `after`, with what another replica has lent.
+    /// Starts uploading a group's rows of a segment that follow `after`. `repaired` replaces a corrupt row with frames
+    /// from another replica.
     fn store(
         &mut self,
         (at, segment): (usize, SegmentNo),
@@ -434,7 +443,7 @@ impl Shard {
         effects: &mut Effects,
     ) {
         let group = &mut self.state.groups[at];
-        let id = group.name_chunks(NAMES).expect("what is stored is of a group that is led here");
+        let id = group.name_chunks(NAMES).expect("only the leader uploads");
         let tables = self.tables.speaking_for(segment);
         let cut =
             Cut { group: group.id, segment, geometry: self.geometry, after, id, names_count: NAMES, tables, lent };
@@ -442,12 +451,14 @@ impl Shard {
         effects.push(Effect::Tier(TierJob::Store(cut)));
     }
 
-    /// Of what groups lack, the oldest: a segment comes free only when all of them have stored it.
+    /// Returns the group and segment of the oldest pending upload. A segment can be freed only when all groups have
+    /// uploaded it.
     fn next_to_store(&mut self) -> Option<(usize, SegmentNo)> {
         let Self { tier, state, tables, space, .. } = self;
         let mut next = None;
         for (at, group) in state.groups.iter_mut().enumerate() {
-            // With an entry of its term the term is on disk, and no other leader gives the same names to chunks.
+            // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
+            // IDs.
             let is_sure = group.applied_term == group.replica.term();
             let Some(lead) = &mut group.lead else { continue };
             if tier.works.contains_key(&at) {
@@ -461,7 +472,7 @@ impl Shard {
             while lead.stored_to < tables.left() {
                 let segment = SegmentNo(lead.stored_to.0 + 1);
                 let lacks = state.ends.of(segment, at).is_none_or(|end| end > group.agreed.tiered.up_to);
-                // One that went before there was a tier had nothing that anybody needed.
+                // A segment that was recycled before the tier was configured had no live records.
                 if lacks && space.has(segment) {
                     next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((at, segment)));
                     break;
@@ -472,7 +483,7 @@ impl Shard {
         next
     }
 
-    /// The tier has done something, or could not.
+    /// Handles the completion or failure of a tier job.
     pub(crate) fn tier_done(&mut self, now: Now, done: TierDone, effects: &mut Effects) {
         match done {
             TierDone::Stored(group, result) => self.stored(now, group, result, effects),
@@ -487,24 +498,24 @@ impl Shard {
         self.go_on(now, effects);
     }
 
-    /// Whether a group is led here in the same term as when something was asked for.
+    /// Returns true if this node still leads a group in the given term and is not draining.
     fn leads_in(&self, at: usize, term: u64) -> bool {
         let group = &self.state.groups[at];
         group.lead.is_some() && group.replica.term() == term && !self.is_draining
     }
 
-    /// Chunks are stored, or none was.
+    /// Handles the result of an upload job.
     fn stored(&mut self, now: Now, group: GroupId, result: Result<Vec<Stored>, String>, effects: &mut Effects) {
-        let at = self.state.group(group).expect("what is stored is of a group of this shard");
+        let at = self.state.group(group).expect("the upload belongs to a group of this shard");
         let Some(Work::Storing(storing)) = self.tier.works.remove(&at) else {
-            unreachable!("what is stored was asked for")
+            unreachable!("an upload completed, but none was in progress")
         };
         // A job without chunks has not touched the bucket.
         if result.as_ref().map_or(true, |all| all.iter().any(|stored| stored.chunk.is_some())) {
             self.peers.health.record_upload(now.mono_us, result.is_ok());
         }
         match result {
-            // Nobody waits for it any more.
+            // A draining shard ignores the result.
             Ok(_) if self.is_draining => {}
             Ok(all) => {
                 self.tier.answers.heard();
@@ -517,7 +528,7 @@ impl Shard {
                 self.tell_stored(now, at, effects);
             }
             Err(_) => {
-                // It goes on where it was: else some of it would be there twice.
+                // Resume at the same row, or some records would be uploaded twice.
                 if let (Some(lead), Some(after)) = (&mut self.state.groups[at].lead, storing.after) {
                     lead.stored_part = Some((storing.segment, after));
                 }
@@ -527,16 +538,16 @@ impl Shard {
         }
     }
 
-    /// Tells the group of what is stored, and goes on when it knows.
+    /// Records a group's uploaded chunks in its log, one entry at a time, and then continues the upload.
     fn tell_stored(&mut self, now: Now, at: usize, effects: &mut Effects) {
         let (storing, mut all, told) = match self.tier.works.remove(&at) {
             Some(Work::Stored(storing, all)) => (storing, all, None),
             Some(Work::Telling(storing, all, index)) => (storing, all, Some(index)),
-            None | Some(Work::Storing(_) | Work::Mending(..) | Work::Stuck(..)) => unreachable!("something is stored"),
+            None | Some(Work::Storing(_) | Work::Mending(..) | Work::Stuck(..)) => unreachable!("the group has no uploaded chunks to record"),
         };
         let (Storing { segment, id, .. }, stored) = (storing, all[0]);
         if !self.leads_in(at, id.term) {
-            // Whoever leads now stores it again. What is in the bucket is in no group's list.
+            // The current leader uploads the data again. These objects are orphans.
             if Mutation::ZombieChunkCounted.is_on() && told.is_none() {
                 self.state.groups[at].change_chunks(stored.chunk, 0, &[]);
             }
@@ -581,10 +592,11 @@ impl Shard {
         }
     }
 
-    /// What has come of a row that is damaged here: nothing where all have said that they have none of it, `None` where one may have it.
+    /// Receives a corrupt row's frames from another replica. `frames` is empty if all replicas confirmed that they lack
+    /// them, and `None` if one may have them.
     pub(crate) fn lend_to_tier(&mut self, row: &Row, frames: Option<Vec<(FrameHeader, Bytes)>>, effects: &mut Effects) {
-        let at = self.state.group(row.key.group).expect("it was asked for by a group of this shard");
-        let Some(Work::Mending(storing, after)) = self.tier.works.remove(&at) else { unreachable!("it was asked for") };
+        let at = self.state.group(row.key.group).expect("the fetch belongs to a group of this shard");
+        let Some(Work::Mending(storing, after)) = self.tier.works.remove(&at) else { unreachable!("the upload is not waiting for a row") };
         let Storing { segment, id, .. } = storing;
         if !self.leads_in(at, id.term) {
             self.tier.is_untidy = true;
@@ -603,7 +615,7 @@ impl Shard {
         self.store((at, segment), after, Some((row.key, Arc::new(frames.collect()))), effects);
     }
 
-    /// Tries again what is stuck. When the log gets short the tier goes on without what is lost.
+    /// Retries blocked uploads. When space is low, an upload continues without the row that is lost on all replicas.
     fn unstick(&mut self, now: Now, effects: &mut Effects) {
         if !self.tier.works.values().any(|work| matches!(work, Work::Stuck(..))) {
             self.tier.unstick_us = None;
@@ -617,7 +629,7 @@ impl Shard {
         }
         let turns: Vec<_> = self.tier.works.extract_if(.., |_, work| has_turn(work)).collect();
         for (at, work) in turns {
-            let Work::Stuck(Storing { segment, id, .. }, after, lost) = work else { unreachable!("it is stuck") };
+            let Work::Stuck(Storing { segment, id, .. }, after, lost) = work else { unreachable!("only blocked uploads were selected") };
             if self.leads_in(at, id.term) {
                 let without = lost.filter(|_| is_short).map(|lost| (lost, Lent::default()));
                 self.store((at, segment), after, without, effects);
@@ -627,7 +639,7 @@ impl Shard {
         }
     }
 
-    /// Lets go of the oldest segments whose records are in the tier, when the log gets short.
+    /// Evicts the oldest uploaded segments when space is low.
     fn let_go_of_tiered(&mut self) {
         let segment_bytes = self.geometry.segment_bytes;
         let wanted = full_bytes(segment_bytes) + (KEPT_FREE * segment_bytes).max(self.half_bytes() / KEPT_FREE_PART);
@@ -636,7 +648,7 @@ impl Shard {
         if room + coming(self) >= wanted || self.tier.let_go_to >= self.tier.through {
             return;
         }
-        // So many that it is worth a checkpoint.
+        // Evict enough to justify a checkpoint.
         while room + coming(self) < wanted + self.config.checkpoint_log_bytes {
             let Some(next) = self.space.next_in_use(self.tier.let_go_to).filter(|next| *next <= self.tier.through)
             else {
@@ -649,28 +661,29 @@ impl Shard {
         }
     }
 
-    /// Bytes of segments that have left memory, and are not in the tier as a whole.
+    /// Returns the bytes of indexed segments that are not completely in the tier.
     pub(crate) fn tier_waiting_bytes(&self) -> u64 {
         let segments = self.tables.left().0.saturating_sub(self.tier.through.0);
         if self.config.has_tier { segments * self.geometry.segment_bytes } else { 0 }
     }
 }
 
-/// See [`Ends`].
+/// The marker for an unknown entry index. See [`SegmentEnds`].
 pub(crate) const UNKNOWN: u64 = u64::MAX;
-/// Segments that are kept free beside what the log needs to be more than full: a checkpoint takes a while.
+/// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.
 const KEPT_FREE: u64 = 5;
-/// Or so much of half of it.
+/// Half of the log's capacity divided by this is kept free, if that is more.
 const KEPT_FREE_PART: u64 = 4;
-/// Groups of which something is stored at a time: a bucket is slow, and has room for many.
+/// The number of groups that upload concurrently. Object storage has high latency and high parallelism.
 const WORKS_MAX: usize = 4;
-/// Chunks of a group that may be on their way together: one at a time, a busy stream would be written faster than a bucket takes it.
+/// The number of chunks that one job may upload concurrently. With one at a time, a busy stream would outpace its
+/// uploads.
 const NAMES: u32 = 16;
-/// How often is looked whether a damaged part of the log has come back.
+/// The interval at which a blocked upload checks whether its corrupt row has become available.
 const UNSTICK_US: u64 = 10_000_000;
 /// More segments than this waiting for the tier, including the current one, are a backlog.
 const LEFT_EARLY_MAX: u64 = 3;
 /// The factor by which the flush interval grows with each flush during a backlog.
 const BACKLOG_BACKOFF: u64 = 16;
-/// Pause after something could not be stored.
+/// The delay after a failed upload.
 const RETRY_US: u64 = 1_000_000;

@@ -1,4 +1,4 @@
-//! The tier: a log takes more than it holds, and gives all of it back.
+//! Tests of tiered storage: upload, eviction, reads from the tier, write-through and restore.
 
 use model::config::{BasinConfig, MeteredClass, Patch, StreamReconfiguration};
 use model::{Failure, GroupId, Position, StreamConfig, Unavailable};
@@ -9,7 +9,7 @@ use crate::read::whole::frames_between;
 use crate::shard::rig::{Disk, Rig, append_op, basin, batch, command, config, find_body, records_of, target};
 use crate::shard::{RestoredStream, ShardConfig, TieredGroup, noted_basins, restore};
 
-/// A stream of another group than `bulk`.
+/// A stream in a different group from `bulk`.
 const SMALL: &str = "s";
 
 fn tiered() -> ShardConfig {
@@ -23,7 +23,8 @@ fn rig() -> Rig {
     rig
 }
 
-/// Appends so many records of a megabyte to one stream, and a short one to another after each of them. The log holds some 50.
+/// Appends `count` records of 1 MB to one stream, each followed by a short record to another. The log holds about 50 of
+/// them.
 fn fill(rig: &mut Rig, count: u64) {
     for n in 0..count {
         let large = [&n.to_le_bytes()[..], &[b'x'; 1_000_000]].concat();
@@ -48,7 +49,7 @@ fn stored(rig: &mut Rig, stream: &str) -> u64 {
     }
 }
 
-/// A disk with what can be had from the tier alone, without some of its chunks.
+/// Restores a disk from the tier alone, treating the chunks in `missing_chunks` as lost.
 fn restored_without(gone: &[Chunk], lost: &Disk, skipped: u32) -> (Disk, Vec<RestoredStream>) {
     let of_group = |id: GroupId| {
         let catalog = lost.catalogs.get(&id).map(|catalog| catalog.clone().into());
@@ -60,8 +61,8 @@ fn restored_without(gone: &[Chunk], lost: &Disk, skipped: u32) -> (Disk, Vec<Res
         TieredGroup { id, catalog, catalog_age: None, notes, chunks, missing, corrupt: Vec::new(), term_max }
     };
     let groups: Vec<_> = (0..=2).map(GroupId).map(of_group).collect();
-    let basins = noted_basins(&groups).expect("notes are whole");
-    let (log, streams) = restore(&tiered(), groups, &basins, skipped).expect("all is there");
+    let basins = noted_basins(&groups).expect("the notes are intact");
+    let (log, streams) = restore(&tiered(), groups, &basins, skipped).expect("the restore succeeds");
     let segments = log.segments.iter().map(|(segment, begins)| {
         let mut bytes = vec![0; usize::try_from(config().segment_bytes).expect("small")];
         bytes[..begins.len()].copy_from_slice(begins);
@@ -95,7 +96,7 @@ fn what_was_in_a_chunk_that_is_lost_is_told_of_and_all_else_is_restored() {
             let mut disk = rig.disk.clone();
             let (damaged, streams) = restored_without(&[chunk], &disk, 0);
             disk.tier.delete(group, chunk.id);
-            let mut back = Rig::recover_with(tiered(), Disk { tier: disk.tier, ..damaged }).expect("it is one").0;
+            let mut back = Rig::recover_with(tiered(), Disk { tier: disk.tier, ..damaged }).expect("the restored log recovers").0;
             let mut gone = 0;
             for (stream, was) in streams.iter().zip(&whole) {
                 let is_lost = |seq_num: &u64| match back.read(&stream.name, ReadStart::SeqNum(*seq_num)) {
@@ -129,11 +130,11 @@ fn a_log_takes_more_than_it_holds_and_gives_it_back() {
 fn a_log_starts_without_its_tier_once_nothing_there_is_needed() {
     let mut rig = rig();
     fill(&mut rig, 100);
-    // A log that is short lets go of the trims as well.
+    // A log that is low on space would evict the trim records too.
     let roomy = ShardConfig { segments_max: 32, ..tiered() };
     rig = Rig::recover_with(roomy.clone(), rig.disk).expect("intact").0;
     for stream in ["bulk", SMALL] {
-        // Who has just read keeps it for some seconds.
+        // The read starts a trim grace period of a few seconds.
         assert_eq!(numbers(&mut rig, stream, 0).len(), 100);
         let trim = append_op(stream, command("trim", &100_u64.to_be_bytes()));
         assert!(matches!(rig.ask(Op::Append(trim)), Reply::Appended(_)));
@@ -143,7 +144,7 @@ fn a_log_starts_without_its_tier_once_nothing_there_is_needed() {
     assert_eq!(rig.shard.stats().tier_only_bytes, 0, "{}", rig.shard.doing());
     rig.step(Event::Drain);
     rig.settle();
-    let mut rig = Rig::recover_with(ShardConfig { has_tier: false, ..roomy }, rig.disk).expect("it needs none").0;
+    let mut rig = Rig::recover_with(ShardConfig { has_tier: false, ..roomy }, rig.disk).expect("the log needs no tier").0;
     assert_eq!(rig.read_all(SMALL, 100).len(), 1);
 }
 
@@ -171,10 +172,10 @@ fn a_large_stream_has_chunks_of_its_own_and_small_ones_share_theirs() {
     }
     rig.pass(6000);
     let streams_of = |(chunk, _): &(Chunk, _)| {
-        let (slices, _) = rig.disk.tier.streams_of((group, chunk), None, 10).expect("it is whole");
+        let (slices, _) = rig.disk.tier.streams_of((group, chunk), None, 10).expect("the chunk is intact");
         slices.iter().map(|slice| slice.end_seq_num - slice.first_seq_num).collect::<Vec<_>>()
     };
-    let chunks: Vec<_> = rig.disk.tier.chunks_of(group).expect("they are whole").iter().map(streams_of).collect();
+    let chunks: Vec<_> = rig.disk.tier.chunks_of(group).expect("the chunks are intact").iter().map(streams_of).collect();
     assert_eq!(chunks, [vec![1, 1], vec![7], vec![5], vec![1, 1]]);
 }
 
@@ -227,7 +228,7 @@ fn what_a_trim_takes_from_the_tier_is_stored_no_more() {
     assert!((20_000_000..22_000_000).contains(&after), "{after}");
     assert_eq!(rig.read_all("bulk", 100).len(), 21);
     let bytes: usize = rig.disk.tier.objects().map(|(.., object)| object.len()).sum();
-    assert!(bytes < 30_000_000, "{bytes} bytes are there for what is left of 120 MB");
+    assert!(bytes < 30_000_000, "{bytes} bytes remain of 120 MB");
     assert_eq!(numbers(&mut rig, SMALL, 0).len(), 120);
 }
 
@@ -238,11 +239,11 @@ fn a_lost_log_is_made_again_from_the_tier() {
     rig.pass(60_000);
     let (disk, streams) = restored(&rig.disk, 0);
     assert!(streams.iter().all(|stream| stream.tail.seq_num == 120 && stream.was == 120), "{streams:?}");
-    let mut rig = Rig::recover_with(tiered(), disk).expect("it is a log like any other").0;
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
     for _ in 0..2 {
         assert_eq!(numbers(&mut rig, SMALL, 0), (0..120).collect::<Vec<_>>());
         assert_eq!(numbers(&mut rig, "bulk", 0), (0..120).collect::<Vec<_>>());
-        assert!(matches!(rig.append("new", &[b"goes on"]), Reply::Appended(_)));
+        assert!(matches!(rig.append("new", &[b"appended"]), Reply::Appended(_)));
         rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
     }
     fill(&mut rig, 60);
@@ -259,24 +260,24 @@ fn a_restored_log_gives_no_number_again_that_a_client_may_know() {
     rig.pass(60_000);
     let (disk, streams) = restored(&rig.disk, 1000);
     assert_eq!(streams.iter().map(|stream| stream.tail.seq_num).sum::<u64>(), 242);
-    let mut rig = Rig::recover_with(tiered(), disk).expect("it is a log like any other").0;
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
     for (stream, first) in [(SMALL, 1120), ("bulk", 1120), ("trimmed", 1002)] {
-        let Reply::Appended(appended) = rig.append(stream, &[b"12345678"]) else { panic!("it goes on") };
+        let Reply::Appended(appended) = rig.append(stream, &[b"12345678"]) else { panic!("the append failed") };
         assert_eq!(appended.start.seq_num, first);
     }
-    // So another replica gets it that copies what lies there.
+    // A snapshot read returns the gap as a frame without records.
     let limits = ReadLimits { batches: 4, by_age: true, ..ReadLimits::default() };
     let (target, create, start) = (target(SMALL), None, ReadStart::SeqNum(700));
     let whose = target.group;
     let read = Read { target, create, start, clamp: false, may_follow: false, goes_on: false, limits };
-    let Reply::Read(read) = rig.ask(Op::Read(read)) else { panic!("it is there") };
+    let Reply::Read(read) = rig.ask(Op::Read(read)) else { panic!("the read failed") };
     let end = Position { seq_num: read.next_seq_num, ..read.tail };
-    let frames = frames_between((whose, read.stream), &read.batches, (700, end)).expect("they can be read");
+    let frames = frames_between((whose, read.stream), &read.batches, (700, end)).expect("the frames decode");
     let frames =
         frames.iter().map(|(frame, runs)| (frame.first_seq_num, frame.end_seq_num(), frame.is_gap(), runs.len()));
     assert_eq!(frames.collect::<Vec<_>>(), [(700, 1120, true, 0), (1120, 1121, false, 1)]);
     let expected: Vec<u64> = (0..120).chain([1120]).collect();
-    // Until the tier has it, and behind that.
+    // Check before the gap is uploaded, and afterwards.
     for count in [0, 60, 60] {
         fill(&mut rig, count);
         rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
@@ -294,7 +295,7 @@ fn standard() -> ShardConfig {
     ShardConfig { default_class: MeteredClass::Standard, cache_bytes_max: 1 << 20, ..tiered() }
 }
 
-/// Appends a record, and waits for the answer as long as it takes.
+/// Appends a record and advances time until its reply arrives.
 fn append(rig: &mut Rig, stream: &str, body: &[u8]) -> Reply {
     ask_and_wait(rig, Op::Append(append_op(stream, batch(&[body]))))
 }
@@ -308,7 +309,7 @@ fn ask_and_wait(rig: &mut Rig, op: Op) -> Reply {
         }
         rig.pass(10);
     }
-    panic!("never answered: {}", rig.shard.doing())
+    panic!("no reply arrived: {}", rig.shard.doing())
 }
 
 #[test]
@@ -343,16 +344,16 @@ fn what_standard_streams_were_answered_for_outlives_all_disks() {
         for _ in 0..20 {
             for stream in [SMALL, "bulk"] {
                 let reply = append(&mut rig, stream, &u64::to_le_bytes(count));
-                assert!(matches!(reply, Reply::Appended(_)), "life {life}: {reply:?}");
+                assert!(matches!(reply, Reply::Appended(_)), "run {life}: {reply:?}");
             }
             count += 1;
             let (disk, _) = restored(&rig.disk, 0);
-            let mut other = Rig::recover_with(standard(), disk).expect("it is a log like any other").0;
+            let mut other = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
             for stream in [SMALL, "bulk"] {
-                assert_eq!(numbers(&mut other, stream, 0), (0..count).collect::<Vec<_>>(), "life {life}");
+                assert_eq!(numbers(&mut other, stream, 0), (0..count).collect::<Vec<_>>(), "run {life}");
             }
         }
-        // Once the log is lost, and once it comes back as it was.
+        // Alternate between losing the log and an ordinary restart.
         let disk = if life % 2 == 0 { restored(&rig.disk, 0).0 } else { rig.disk };
         rig = Rig::recover_with(standard(), disk).expect("intact").0;
     }
@@ -360,16 +361,16 @@ fn what_standard_streams_were_answered_for_outlives_all_disks() {
     // The bucket is listed once an hour.
     rig.pass(4_000_000);
     let objects = rig.disk.tier.objects().count();
-    assert!(objects < 30, "{objects} objects are there: each append had its own, and its segment is stored");
+    assert!(objects < 30, "{objects} objects remain, but write-through objects should be deleted once their segment is uploaded");
 }
 
-/// Their own catalog is written now and then, and streams in them may have been told of before.
+/// The metadata catalog is written only periodically, so a basin's streams may reach the tier first.
 #[test]
 fn a_basin_that_was_only_noted_is_restored_and_one_that_was_deleted_since_is_not() {
     let mut rig = Rig::recover_with(standard(), Disk::default()).expect("an empty log").0;
     let basins = |rig: &Rig| {
         let (disk, _) = restored(&rig.disk, 0);
-        let back = Rig::recover_with(standard(), disk).expect("it is a log like any other").0;
+        let back = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
         let all = back.shard.state.groups.iter().flat_map(|group| group.agreed.metadata.iter());
         all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
     };
@@ -379,11 +380,11 @@ fn a_basin_that_was_only_noted_is_restored_and_one_that_was_deleted_since_is_not
         let mut append = append_op(SMALL, batch(&[b"x"]));
         append.target.basin_id = model::BasinId(id);
         assert!(matches!(ask_and_wait(&mut rig, Op::Append(append)), Reply::Appended(_)));
-        assert_eq!(basins(&rig), [(id, basin())], "just made");
+        assert_eq!(basins(&rig), [(id, basin())], "just created");
         rig.pass(200_000);
         assert_eq!(basins(&rig), [(id, basin())]);
         rig.ask(Op::DeleteBasin { basin: basin() });
-        // The last catalog has the second one when the third is made.
+        // The latest catalog still has the second basin when the third is created.
         rig.pass(if id == 2 { 200 } else { 200_000 });
         assert!(id == 2 || basins(&rig).is_empty());
     }
@@ -394,28 +395,28 @@ fn what_is_made_after_a_restore_is_never_taken_for_what_was_lost() {
     let mut rig = rig();
     fill(&mut rig, 20);
     rig.pass(60_000);
-    // What is made now has records in the tier, and is in no list of streams.
+    // A stream created from now on has records in the tier but is in no catalog.
     let (catalogs, group) = (rig.disk.catalogs.clone(), target(SMALL).group);
     let alike =
-        |from: u32| (from..).map(|n| format!("n{n}")).find(|name| target(name).group == group).expect("one of two");
+        |from: u32| (from..).map(|n| format!("n{n}")).find(|name| target(name).group == group).expect("there are only two groups");
     let (lost, new) = (alike(0), alike(1000));
-    append(&mut rig, &lost, b"of somebody else");
+    append(&mut rig, &lost, b"of a lost stream");
     fill(&mut rig, 20);
     let (disk, streams) = restored(&Disk { catalogs, ..rig.disk }, 0);
     assert!(streams.iter().all(|stream| stream.name != lost));
     let chunks = disk.tier.chunks_of(group).expect("intact");
-    let mut rig = Rig::recover_with(tiered(), disk).expect("it is a log like any other").0;
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
     append(&mut rig, &new, b"new");
-    let at = rig.shard.state.group(group).expect("it has two");
+    let at = rig.shard.state.group(group).expect("the group is on this shard");
     let id = rig.shard.state.groups[at].find(model::BasinId(1), &new.as_str().try_into().expect("valid"));
-    let id = id.expect("it was made");
+    let id = id.expect("the stream was created");
     assert!(chunks.iter().flat_map(|(_, rows)| rows).all(|row| row.key.stream != id));
     let config = BasinConfig::default();
     let later = "later-basin".try_into().expect("valid");
     let Reply::Basin(made, _) = rig.ask(Op::CreateBasin { basin: later, config, request_key: None }) else {
-        panic!("there is room")
+        panic!("the basin was not created")
     };
-    assert!(made.id.0 > 1 << 32, "others may have streams in what nobody knows");
+    assert!(made.id.0 > 1 << 32, "groups may hold streams of unknown basins");
 }
 
 #[test]
@@ -431,7 +432,7 @@ fn a_tier_that_is_away_takes_no_room_from_a_log_that_is_hardly_written_to() {
     rig.tier_is_away = false;
     rig.pass(60_000);
     assert_eq!(
-        numbers(&mut Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("whole").0, SMALL, 0).len(),
+        numbers(&mut Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0, SMALL, 0).len(),
         40
     );
 }
@@ -452,7 +453,7 @@ fn who_waits_for_a_tier_that_is_away_is_told_so() {
     rig.pass(3_000);
     assert!(matches!(rig.replies.remove(&waits), Some(Reply::Appended(_))), "{}", rig.shard.doing());
     assert!(matches!(append(&mut rig, SMALL, b"after"), Reply::Appended(_)));
-    let mut other = Rig::recover_with(standard(), restored(&rig.disk, 0).0).expect("it is a log like any other").0;
+    let mut other = Rig::recover_with(standard(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
     assert_eq!(other.read_all(SMALL, 0).len(), 4);
 }
 
@@ -471,7 +472,7 @@ fn who_writes_most_is_slowed_before_the_log_is_full() {
         }
     };
     let slowed = std::iter::repeat_with(|| write(&mut rig)).flatten().next().expect("the log is not full yet");
-    assert!(matches!(rig.ask(Op::Append(append_op(SMALL, batch(&[b"x"])))), Reply::Appended(_)), "it writes little");
+    assert!(matches!(rig.ask(Op::Append(append_op(SMALL, batch(&[b"x"])))), Reply::Appended(_)), "a quiet stream is not throttled");
     rig.pass(2_100);
     assert!(matches!(rig.replies.remove(&slowed), Some(Reply::Appended(_))), "{}", rig.shard.doing());
     let slowed: Vec<_> = (0..2).filter_map(|_| write(&mut rig)).collect();
@@ -486,7 +487,7 @@ fn who_writes_most_is_slowed_before_the_log_is_full() {
 #[test]
 fn what_is_damaged_before_it_is_stored_costs_nothing_else() {
     let large = [&3u64.to_le_bytes()[..], &[b'x'; 16]].concat();
-    // One that has a part of the index of its own, and one that shares it with others.
+    // Cover a record with its own index row, and records that share a row with others.
     for (body, damaged) in [(&large[..], 13), (b"little 4", 4), (b"little 0", 0), (b"little 9", 9)] {
         lose(body, damaged);
     }
@@ -501,22 +502,22 @@ fn lose(body: &[u8], damaged: u64) {
     }
     fill(&mut rig, 20);
     let (segment, at) = find_body(&rig.disk, body);
-    rig.disk.segments.get_mut(&segment).expect("it is there")[at] ^= 1;
+    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
     rig.tier_is_away = false;
     rig.pass(60_000);
-    assert_eq!(rig.shard.stats().tier_lost_rows_total, 0, "while there is room it may come back");
+    assert_eq!(rig.shard.stats().tier_lost_rows_total, 0, "the row is not given up while the log has space");
     fill(&mut rig, 80);
     assert!(!rig.shard.space.elsewhere().is_empty(), "{}", rig.shard.doing());
     assert_eq!(rig.shard.stats().tier_lost_rows_total, 1);
     assert_only_lost(&mut rig, damaged);
-    let mut other = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("it is a log like any other").0;
+    let mut other = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
     assert_only_lost(&mut other, damaged);
 }
 
-/// All records but this one can be read, and who reads it is told that it is damaged.
+/// Asserts that every record except this one is readable, and that reading this one reports corruption.
 fn assert_only_lost(rig: &mut Rig, damaged: u64) {
     for from in (0..40).filter(|from| *from != damaged) {
-        let Reply::Read(read) = rig.read("bulk", ReadStart::SeqNum(from)) else { panic!("{from} is there") };
+        let Reply::Read(read) = rig.read("bulk", ReadStart::SeqNum(from)) else { panic!("record {from} is not readable") };
         assert_eq!(records_of(&read)[0].0.seq_num, from);
     }
     let lost = rig.read("bulk", ReadStart::SeqNum(damaged));
@@ -541,7 +542,7 @@ fn a_chunk_of_which_little_is_needed_is_written_again() {
     ));
     rig.pass(3_600_000);
     let bytes: usize = rig.disk.tier.objects().map(|(.., object)| object.len()).sum();
-    assert!(bytes < 10_000_000, "{bytes} bytes are there for a megabyte and some short records");
+    assert!(bytes < 10_000_000, "{bytes} bytes remain for 1 MB and some short records");
     rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
     assert_eq!(numbers(&mut rig, &small, 0), (0..40).collect::<Vec<_>>());
 }
@@ -562,5 +563,5 @@ fn an_outage_of_the_tier_takes_no_memory_however_long_it_is() {
     rig.tier_is_away = false;
     rig.pass(60_000);
     assert!(matches!(append(&mut rig, "bulk", b"after"), Reply::Appended(_)));
-    assert_eq!(rig.shard.tier.answers.bytes(), 0, "nothing waits any more");
+    assert_eq!(rig.shard.tier.answers.bytes(), 0, "no frames are buffered any more");
 }

@@ -1,4 +1,4 @@
-//! What is done without being asked: expiry, deletion of empty streams, purges, idle extents.
+//! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
 
 use model::mutation::{Mutation, planted};
 use model::{BasinId, BasinName, GroupId, StreamId};
@@ -12,28 +12,28 @@ use crate::stream::ahead::Outlook;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
-/// Something to stage once there is room.
+/// An operation to stage once the open extent has space.
 #[derive(Debug, Clone)]
 pub(crate) enum Chore {
     DropBasin(usize, BasinId),
     PurgeBasin(BasinName),
-    /// Records of a stream have expired, those below this number.
+    /// Trims a stream's expired records below this sequence number.
     Expire(usize, StreamId, u64),
 }
 
-/// When the shard wants to be called.
+/// The state of the shard's single timer.
 #[derive(Debug, Default)]
 pub(crate) struct Timer {
-    /// The timer that is set.
+    /// The time for which the timer is currently set.
     armed_us: Option<u64>,
-    /// When to write an idle extent, if nothing else is written before.
+    /// The time at which to write an idle extent, unless another extent is written first.
     idle_at_us: Option<u64>,
-    /// The group whose streams are looked at next: each has its turn.
+    /// The group whose due streams are handled next, in round-robin order.
     due_group: usize,
 }
 
 impl Timer {
-    /// Something became durable, and nothing behind it in the log says so yet.
+    /// Schedules an idle extent, because no later extent records yet that the last one is durable.
     pub(crate) const fn note_durable(&mut self, now: Now) {
         self.idle_at_us = Some(now.mono_us + IDLE_US);
     }
@@ -55,7 +55,7 @@ impl Shard {
         self.write_idle_extent(now, effects);
     }
 
-    /// Stages what fits of what waits.
+    /// Stages the queued background tasks, as far as space allows.
     pub(crate) fn do_chores(&mut self, now: Now, effects: &mut Effects) {
         while !self.chores.is_empty()
             && !self.peers.handover.is_under_way()
@@ -66,12 +66,12 @@ impl Shard {
                 Chore::DropBasin(group, _) | Chore::Expire(group, ..) => *group,
                 Chore::PurgeBasin(_) => METADATA,
             };
-            // Whoever leads now comes to it by itself.
+            // The current leader will find this work itself.
             if self.state.groups[group].lead.is_none() {
                 continue;
             }
             match chore {
-                // Told twice, or done by now: who does it says so at its end.
+                // A duplicate request. The drop in progress sends the confirmation when it ends.
                 Chore::DropBasin(group, basin) if self.state.is_dropping(group, basin) => {}
                 Chore::DropBasin(group, basin) => {
                     let index = self.state.groups[group].next_index();
@@ -89,7 +89,7 @@ impl Shard {
         }
     }
 
-    /// Stages a trim of what has expired, if the stream is still there and has it.
+    /// Stages a trim of expired records, if the stream still exists and still has them.
     fn expire(&mut self, group: usize, id: StreamId, up_to: u64) {
         let index = self.state.groups[group].next_index();
         let Some(stream) = self.state.groups[group].view(id) else { return };
@@ -104,8 +104,8 @@ impl Shard {
         }
     }
 
-    /// Streams whose deadline has come: at most [`DUE_MAX`] at a time, so that appends are not held up; one of each group in
-    /// turn, so that one with many does not hold up the others.
+    /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
+    /// delayed, and groups take turns so that a busy one cannot starve the others.
     fn do_due(&mut self, now: Now, effects: &mut Effects) {
         let (now_s, groups) = (now_s(now), self.state.groups.len());
         let (mut left, mut quiet) = (DUE_MAX, 0);
@@ -129,22 +129,23 @@ impl Shard {
     fn do_due_stream(&mut self, now: Now, (group, id): crate::shard::append::Place, effects: &mut Effects) {
         let index = self.state.groups[group].next_index();
         let Some(stream) = self.state.groups[group].view(id) else {
-            // Its basin is gone, and so is the stream.
+            // The stream's basin is deleted, and the stream with it.
             return self.state.groups[group].agreed.catalog.set_deadline(id, 0);
         };
         let cold = stream.agreed.index.cold();
         let cutoff_s = Stream::expiry_cutoff_s(stream.config(), now_s(now));
         let may_have_expired = cutoff_s.filter(|cutoff_s| cold.is_some_and(|cold| cold.arrived_s <= *cutoff_s));
-        // Numbers have an order, clocks may jump: what is in memory goes only behind all that has left it.
+        // Clocks may jump, but records must expire in order. Records indexed in memory expire only after all flushed
+        // ones.
         let expired = if cold.is_some() { 0 } else { stream.agreed.expired_up_to(stream.config(), now_s(now)) };
         let is_expired = expired > stream.agreed.trim_point;
-        // What is on its way lists the stream anew when it is applied. Should it never be, the stream is looked at again soon. So
-        // is one whose clock stands still, or that has an append on its way: neither must keep us busy.
+        // Applying a pending operation sets a new deadline. Recheck in a second in case it is never applied. The delay
+        // also avoids a busy loop if the clock stands still or an append is pending.
         let mut look_again_s = now_s(now) + 1;
         match stream.outlook() {
             _ if stream.is_attended_to() => {}
             Outlook::Creating | Outlook::DeletingSoon | Outlook::DeletingUnseen => {
-                unreachable!("what has a deadline is there, and nothing makes an end of it")
+                unreachable!("a due stream is applied and has no pending deletion")
             }
             Outlook::Active if may_have_expired.is_some() => {
                 let whose = (self.state.groups[group].id, id);
@@ -169,7 +170,7 @@ impl Shard {
         self.state.groups[group].agreed.catalog.set_deadline(id, look_again_s);
     }
 
-    /// What is due of a stream is on its way.
+    /// Records that the operation for a stream's deadline is pending.
     fn note_due_done(&mut self, (group, id): crate::shard::append::Place, index: u64) {
         let (ahead, agreed) = self.state.groups[group].faces();
         ahead.streams.do_what_is_due(&agreed.catalog, id, index);
@@ -180,7 +181,8 @@ impl Shard {
         self.state.groups[metadata].lead.as_ref()?.drops.next_s()
     }
 
-    /// Says in the log that the last extent is durable, so that its loss would be seen as damage, not as a torn end.
+    /// Writes an empty extent recording that the previous one is durable, so that losing that extent is detected as
+    /// corruption and not mistaken for a torn write.
     fn write_idle_extent(&mut self, now: Now, effects: &mut Effects) {
         if self.timer.idle_at_us.is_none_or(|at| now.mono_us < at) {
             return;
@@ -192,16 +194,16 @@ impl Shard {
         }
     }
 
-    /// When the next stream is due, or the next basin.
+    /// Returns the earliest deadline of a stream or of a basin drop.
     fn next_deadline_s(&self) -> Option<u32> {
         let leading = self.state.groups.iter().filter(|group| group.lead.is_some());
         leading.filter_map(|group| group.agreed.catalog.first_deadline_s()).chain(self.next_drop_s()).min()
     }
 
-    /// Sets the timer if it has to ring earlier than it would.
+    /// Sets the timer if it must fire earlier than it is currently set to.
     pub(crate) fn arm_timer(&mut self, now: Now, effects: &mut Effects) {
         let idle_at_us = self.timer.idle_at_us.filter(|_| self.writer.is_idle());
-        // No deadline rings sooner than this.
+        // No stream deadline fires sooner than this.
         let soonest_us = now.mono_us + DUE_PAUSE_MS * 1000;
         let is_sooner_anyway = self.timer.armed_us.is_some_and(|armed| armed <= soonest_us);
         let deadline_s = if is_sooner_anyway { None } else { self.next_deadline_s() };
@@ -227,7 +229,7 @@ impl Shard {
         ]) else {
             return;
         };
-        // A deadline is rounded, so a timer that rings a little late for it is left alone.
+        // Deadlines are rounded, so a timer that fires slightly late is not reset.
         if self.timer.armed_us.is_none_or(|armed| at_us + SLACK_US < armed) {
             self.timer.armed_us = Some(at_us);
             effects.push(Effect::SetTimer { at_us });
@@ -235,21 +237,21 @@ impl Shard {
     }
 }
 
-/// The first of these times, if there is any. Asked in every step: a chain of iterators took three times as long.
+/// Returns the earliest of these times, if any. This runs in every step, and an iterator chain was three times slower.
 pub(crate) fn earliest(times: &[Option<u64>]) -> Option<u64> {
     let first = times.iter().fold(u64::MAX, |first, at| first.min(at.unwrap_or(u64::MAX)));
     (first < u64::MAX).then_some(first)
 }
 
-/// How long after the last extent an idle one is written.
+/// The delay between the last extent and an idle extent.
 const IDLE_US: u64 = 10_000;
-/// Streams looked at in one go.
+/// The maximum number of due streams handled per step.
 const DUE_MAX: usize = 256;
-/// Pause between two goes.
+/// The pause between two batches of due streams.
 const DUE_PAUSE_MS: u64 = 10;
-/// Pause between two goes at the streams of a basin that is gone.
+/// The pause between two batches of stream removals for a deleted basin.
 const LEAVING_PAUSE_US: u64 = 500;
-/// The wall clock may jump, so deadlines are looked at this often at least.
+/// The maximum interval between deadline checks, because the wall clock may jump.
 const CLOCK_CHECK_MS: u64 = 60_000;
-/// Timers this close are as good as the same.
+/// Timers this close together are treated as equal.
 const SLACK_US: u64 = 1_000;

@@ -1,4 +1,7 @@
-//! Access tokens: issue and revoke (s2-wire.md 1.13). What a token may issue is decided by the front that knows it.
+//! Issuing and revoking access tokens.
+//!
+//! The worker that authenticated the request has already checked that the issuer may grant the new token's scope. See
+//! `docs/reference/s2-compatibility.md`.
 
 use std::sync::Arc;
 
@@ -26,7 +29,7 @@ impl Shard {
             return self.fail(to, (Unavailable::Draining.into(), Ticket::AT_ONCE), effects);
         }
         if let Some(issuer) = issuer {
-            // The front that knows it may not have heard yet. The same id may be another's by now.
+            // The worker may not have seen the issuer's revocation yet, and its ID may now belong to another token.
             let (ahead, agreed) = self.state.groups[METADATA].faces();
             let (known, ticket) = ahead.tokens.get(&agreed.tokens, &issuer.id);
             let stands = known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(now.wall_ms));
@@ -36,7 +39,7 @@ impl Shard {
         }
         let (ahead, agreed) = self.state.groups[METADATA].faces();
         let (existing, ticket) = ahead.tokens.get(&agreed.tokens, &token.id);
-        // A token that has expired is in nobody's way.
+        // An expired token does not block its ID.
         let expires = |t: &AccessToken| planted!(t.is_expired(now.wall_ms), TokenOutlivesExpiry => false);
         if planted!(existing.is_some_and(|existing| !expires(existing)), TokenReplaced => false) {
             let ticket = planted!(in_metadata(ticket), TokenTakenEarly => Ticket::AT_ONCE);
@@ -77,7 +80,7 @@ impl Shard {
                     && !token.is_expired(now.wall_ms)
                     && !ahead.tokens.has_other_administrator(&agreed.tokens, id, now.wall_ms) =>
             {
-                // Another may be on its way out, which nobody knows until that is durable.
+                // The other administrator's revocation may be pending, so the rejection waits until that is durable.
                 let (_, ticket) = ahead.tokens.count(&agreed.tokens);
                 self.fail(to, (Rejected::LastAdministrator(id.clone()).into(), in_metadata(ticket)), effects);
             }

@@ -1,4 +1,4 @@
-//! Tokens are answered for when they are durable, and are there again after a crash, with or without a checkpoint.
+//! Tests that token changes are acknowledged only when durable and survive a crash, with or without a checkpoint.
 
 use model::{Failure, Scope, SecretHash};
 
@@ -63,13 +63,13 @@ fn nothing_is_said_of_a_token_before_it_is_durable() {
     for asked in [issued, again, revoked, gone] {
         assert!(!rig.replies.contains_key(&asked), "nothing is durable yet");
     }
-    // A crash now: none of it ever was.
+    // After a crash now, none of these operations took effect.
     let (crashed, _) = Rig::recover(rig.disk.clone()).expect("intact");
     assert!(ids(&crashed).is_empty());
     rig.settle();
     assert!(matches!(rig.replies[&issued], Reply::Done) && matches!(rig.replies[&revoked], Reply::Done));
-    assert_eq!(rejected(rig.replies.remove(&again).expect("told")), Rejected::TokenExists(id("a")));
-    assert_eq!(rejected(rig.replies.remove(&gone).expect("told")), Rejected::TokenNotFound(id("a")));
+    assert_eq!(rejected(rig.replies.remove(&again).expect("the request has a reply")), Rejected::TokenExists(id("a")));
+    assert_eq!(rejected(rig.replies.remove(&gone).expect("the request has a reply")), Rejected::TokenNotFound(id("a")));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn an_expired_token_is_in_nobodys_way() {
     for n in 2..TOKENS_MAX {
         rig.ask(issue(token(&format!("t{n}"), None)));
     }
-    assert!(matches!(rig.ask(issue(token("one-more", None))), Reply::Done), "in the place of the old one");
+    assert!(matches!(rig.ask(issue(token("one-more", None))), Reply::Done), "the expired token is evicted");
     assert_eq!(rejected(rig.ask(issue(token("two-more", None)))), Rejected::TooManyTokens);
     assert_eq!((ids(&rig).len(), ids(&rig).contains(&"old")), (TOKENS_MAX, false));
     rig.ask(revoke(id("t5")));
@@ -124,13 +124,13 @@ fn a_token_that_ends_first_issues_none() {
     };
     rig.ask(issue(Arc::clone(&issuer)));
     assert!(matches!(rig.ask(child("before", &issuer)), Reply::Done));
-    // Both are on their way: the front of the second cannot know yet.
+    // Both requests are pending, so the second one's worker cannot know about the revocation yet.
     let revoked = rig.send(revoke(id("issuer")));
     let late = rig.send(child("late", &issuer));
     rig.settle();
     assert!(matches!(rig.replies[&revoked], Reply::Done));
-    assert_eq!(rejected(rig.replies.remove(&late).expect("told")), Rejected::TokenEnded);
-    // The same id is another's now.
+    assert_eq!(rejected(rig.replies.remove(&late).expect("the request has a reply")), Rejected::TokenEnded);
+    // The ID now belongs to another token.
     let namesake = AccessToken { secret: SecretHash([1; 32]), ..AccessToken::clone(&issuer) };
     rig.ask(issue(namesake.into()));
     assert_eq!(rejected(rig.ask(child("late", &issuer))), Rejected::TokenEnded);
@@ -152,13 +152,13 @@ fn the_last_that_may_do_everything_stays() {
     for token in [token("a", None), token("b", None), token("expired", Some(now_ms)), narrow.into()] {
         rig.ask(issue(token));
     }
-    // Each sees the other on its way out.
+    // The second revocation sees the first as pending.
     let (first, second) = (rig.send(carefully("a")), rig.send(carefully("b")));
     rig.settle();
     assert!(matches!(rig.replies[&first], Reply::Done));
-    assert_eq!(rejected(rig.replies.remove(&second).expect("told")), Rejected::LastAdministrator(id("b")));
+    assert_eq!(rejected(rig.replies.remove(&second).expect("the request has a reply")), Rejected::LastAdministrator(id("b")));
     for name in ["expired", "manages-tokens-only"] {
-        assert!(matches!(rig.ask(carefully(name)), Reply::Done), "{name} is nobody's last help");
+        assert!(matches!(rig.ask(carefully(name)), Reply::Done), "{name} is not the last administrator");
     }
     let (mut rig, _) = Rig::recover(rig.disk).expect("intact");
     assert_eq!(rejected(rig.ask(carefully("b"))), Rejected::LastAdministrator(id("b")));

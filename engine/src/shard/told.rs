@@ -1,7 +1,13 @@
-//! An append is answered as soon as a quorum has it, though this node's own disk be slower than theirs: its vote counts as much as any other.
+//! Early acknowledgement of appends.
 //!
-//! What an entry does is applied only when it is durable here (docs/adr/0015), so for a moment clients know of more than this node can show. Whatever
-//! could notice waits until that is applied: all requests for the group but appends, which are judged against what is on its way.
+//! Raft commits an entry once any quorum has persisted it, and that quorum need not include the leader. When the
+//! leader's disk is slow, this module acknowledges committed appends before the leader has synced them.
+//!
+//! An entry is applied only once it is durable locally (ADR 0015), so for a moment clients know of records that this
+//! node cannot serve. To keep reads linearizable, every request for the group other than an append waits until those
+//! entries are applied. Appends need not wait, because they are validated against the pending state.
+//!
+//! See Ongaro's dissertation, section 10.2.1, and ADR 0020.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -14,20 +20,21 @@ use crate::shard::group::Group;
 use crate::shard::stage::{Answer, Staged};
 use crate::shard::{Shard, log_bytes_max};
 
-/// What clients know of a group before it is applied, while this node leads it.
+/// The early acknowledgements of a group that this node leads.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
-    /// The last entry of which somebody was told ahead.
+    /// The last entry that a client may know about before it is applied.
     up_to: u64,
-    /// Streams that were not there yet when an append to them was committed, each with the last entry that is answered when it is applied: no
-    /// later answer overtakes that.
+    /// Streams whose creation was not applied yet when an append to them was committed, each with the last entry that
+    /// is acknowledged only on apply. No later acknowledgement may overtake that entry's.
     unborn: BTreeMap<StreamId, u64>,
-    /// Requests, each with the entry that has to be applied first, in order.
+    /// The waiting requests in order, each with the entry that must be applied first.
     waiting: VecDeque<(u64, Request)>,
 }
 
 impl Told {
-    /// Keeps a request that could notice, if there is something to notice.
+    /// Queues a request that could observe the gap between acknowledged and applied entries. Returns true if it was
+    /// queued.
     pub(crate) fn keeps(&mut self, request: &Request, applied_index: u64) -> bool {
         let is_ahead = planted!(self.up_to > applied_index, ToldAheadForgotten => false);
         let waits = is_ahead && !matches!(request.op, Op::Append(_));
@@ -37,14 +44,14 @@ impl Told {
         waits
     }
 
-    /// Those who wait, when this node leads no more.
+    /// Returns the waiting requesters after this node has lost leadership.
     pub(crate) fn give_up(self) -> impl Iterator<Item = ReplyTo> {
         self.waiting.into_iter().map(|(_, request)| request.reply_to)
     }
 }
 
 impl Shard {
-    /// Tells whoever has appended what others have durable and this node has not.
+    /// Acknowledges the appends that are committed by the followers but not yet durable here.
     pub(crate) fn tell_ahead(&mut self, now: Now, at: usize, effects: &mut Effects) {
         let Self { config, state, .. } = self;
         let Group { id, log, lead, agreed, committed, applied_index, .. } = &mut state.groups[at];
@@ -53,9 +60,10 @@ impl Shard {
         let (mut done, told) = (Vec::new(), lead.told.up_to);
         for entry in log.committed_mut(*committed).filter(|entry| entry.index > told) {
             for op in &mut entry.ops {
-                // What else is in it is answered when it is applied, and so is who has appended to a stream that is not there before.
+                // Other operations get their reply when they are applied, and so do appends to a stream that is not
+                // applied yet.
                 let Staged::Batch(op, answer @ Answer::Ack(_), times) = op else { continue };
-                // Its asker may hear of it from another node, which has applied it.
+                // The client may learn of the append from another node that has applied it.
                 lead.told.up_to = entry.index;
                 let stream = agreed.catalog.get(op.stream);
                 if stream.is_none() {
@@ -65,7 +73,7 @@ impl Shard {
                     continue;
                 }
                 let stream = stream.filter(|stream| config.writes_through(&stream.config).is_none());
-                // The tier hears of it when it is applied.
+                // A write-through append is sent to the tier only when it is applied.
                 let Some(stream) = stream else { continue };
                 let Answer::Ack(to) = mem::replace(answer, Answer::Nobody) else { continue };
                 let times = AppendTimes { submitted_us: entry.submitted_us, durable_us: now.mono_us, ..*times };
@@ -77,14 +85,14 @@ impl Shard {
         done.into_iter().for_each(|(written, answer)| self.answer_in_turn(now, written, answer, effects));
     }
 
-    /// Serves what has waited, as far as it need not any more.
+    /// Serves the waiting requests whose entries are now applied.
     pub(crate) fn serve_told(&mut self, now: Now, effects: &mut Effects) {
         if self.config.voters.is_sole() {
             return;
         }
         for at in 0..self.state.groups.len() {
             while let Some(request) = self.next_told(at) {
-                // Who only reads needs no room, and would not be found among those who wait for some.
+                // A read needs no space, and must not be deferred, because a cancellation would not find it there.
                 let room_bytes = log_bytes_max(&request.op);
                 if room_bytes == 0 || self.make_room(now, room_bytes, effects) {
                     self.serve_here(now, request, effects);
@@ -102,7 +110,7 @@ impl Shard {
         waiting.pop_front().map(|(_, request)| request)
     }
 
-    /// Nobody waits for the answer any more.
+    /// Removes a waiting request whose client no longer waits for the reply.
     pub(crate) fn forget_told(&mut self, to: ReplyTo) {
         if self.config.voters.is_sole() {
             return;
@@ -112,7 +120,8 @@ impl Shard {
         }
     }
 
-    /// Whether nobody waits for what is being written here: others have it. Then more may be written beside it.
+    /// Returns true if every entry being written here is already committed by other replicas. More writes may then be
+    /// in flight.
     pub(crate) fn is_told(&self) -> bool {
         let is_told = |group: &Group| group.log.last().is_none_or(|(index, _)| index <= group.committed);
         !self.config.voters.is_sole() && self.state.groups.iter().all(is_told)

@@ -1,15 +1,18 @@
-//! What steps cost: each counts *units* of work, and the shard keeps the most that a step of each kind has had.
+//! Step budgets: every step counts its work in *units*, and the shard records the maximum for each kind of step.
 //!
-//! A unit stands for about 100 ns: a frame looked at, an index entry let go, an answer sent, a row of a checkpoint.
-//! While a step goes on, its shard hears of nothing else, and with the inline driver no connection of its front either. So
-//! whatever grows with what is stored is done in portions, and [`StepKind::work_max`] says what a step of a kind may take at
-//! most. The simulator holds every step to it; `/metrics` shows the longest, with the processor time that drivers measure.
+//! A unit is about 100 ns of CPU time, such as scanning a frame, releasing an index entry, sending a reply or encoding
+//! a checkpoint row. During a step the shard handles no other event, and with the inline driver its worker serves no
+//! connection either.
+//!
+//! Any work that grows with the amount of stored data is therefore split into batches, and [`StepKind::work_max`]
+//! limits each kind of step. The simulator checks every step against that limit. `/metrics` reports the longest steps,
+//! with the CPU time that the driver measures.
 
 use crate::event::{Event, Op, TierDone};
 
 macro_rules! kinds {
     ($($variant:ident, $name:literal, $doc:literal;)*) => {
-        /// What a step is about.
+        /// The kind of work that a step performs.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
         pub enum StepKind {
             #[default]
@@ -17,10 +20,10 @@ macro_rules! kinds {
         }
 
         impl StepKind {
-            /// All of them.
+            /// All kinds of step.
             pub const ALL: [Self; KINDS_COUNT] = [$(Self::$variant),*];
 
-            /// In a word.
+            /// Returns the kind's name, as used in metric labels.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
@@ -30,23 +33,23 @@ macro_rules! kinds {
 }
 
 kinds! {
-    Append, "append", "A batch is admitted and copied.";
-    Read, "read", "A read, a follow, a tail.";
-    Change, "change", "A stream, basin, lease or token is made, changed or taken away.";
-    List, "list", "Streams are listed, or what is stored is counted.";
-    Seal, "seal", "The end of a burst: the open extent goes on its way.";
-    Apply, "apply", "An extent is durable: what is in it is applied and answered, and readers are woken.";
-    LogRead, "log_read", "A piece of the log has come.";
-    Segment, "segment", "A segment is ready, or not to be had, or may be used again.";
-    Checkpoint, "checkpoint", "The next piece of a checkpoint.";
-    Tables, "tables", "The next portion of what is done about tables.";
-    Timer, "timer", "Expiry, deletion of empty streams, idle extents.";
-    Message, "message", "A group says something to one of this shard.";
-    Drain, "drain", "The node stops.";
+    Append, "append", "Admits a batch and copies it into the open extent.";
+    Read, "read", "Serves a read, a follow or a tail request.";
+    Change, "change", "Creates, changes or deletes a stream, basin, lease or access token.";
+    List, "list", "Lists streams or reports storage usage.";
+    Seal, "seal", "Ends a burst by sealing and writing the open extent.";
+    Apply, "apply", "Applies a durable extent, sends its replies and wakes readers.";
+    LogRead, "log_read", "Handles a completed read of the log.";
+    Segment, "segment", "Handles a segment that is ready, failed to be prepared, or became reusable.";
+    Checkpoint, "checkpoint", "Encodes the next piece of a checkpoint.";
+    Tables, "tables", "Performs the next batch of table or tier maintenance.";
+    Timer, "timer", "Handles expiry, deletion of empty streams and idle extents.";
+    Message, "message", "Handles a message from a peer or from another group.";
+    Drain, "drain", "Starts draining for shutdown.";
 }
 
 impl StepKind {
-    /// Of an event.
+    /// Returns the kind of step that handles `event`.
     #[must_use]
     pub const fn of(event: &Event) -> Self {
         match event {
@@ -89,40 +92,41 @@ impl StepKind {
         }
     }
 
-    /// Units that a step of this kind may take at most.
+    /// Returns the maximum units of work for a step of this kind.
     #[must_use]
     pub const fn work_max(self) -> u64 {
         match self {
-            // A piece of rows, and one row more.
+            // One piece of rows, plus one more row.
             Self::Checkpoint => 1_500,
-            // 8,192 frames are looked at.
+            // A scan of 8,192 frames.
             Self::Read | Self::LogRead => 12_000,
-            // An extent of 1,024 operations, the readers that it woke, and an extent full of what waited for room.
+            // An extent of 1,024 operations, the readers that it wakes, and an extent full of deferred requests.
             Self::Apply | Self::Seal => 20_000,
-            // 1,024 streams whose entries leave memory, 2,048 rows of a sweep, and what waited for room.
+            // Evicting the entries of 1,024 streams, scanning 2,048 rows, and deferred requests.
             Self::Tables => 20_000,
-            // 256 streams whose time has come, 128 of a basin that is gone, 4,096 entries kept for readers, what is behind.
+            // 256 due streams, 128 streams of a deleted basin, 4,096 entries at the end of their trim grace period, and
+            // postponed work.
             Self::Timer => 17_000,
             Self::Append | Self::Change | Self::List | Self::Segment | Self::Message | Self::Drain => 20_000,
         }
     }
 }
 
-/// The longest steps of a shard since its start, by [`StepKind`].
+/// The longest steps of a shard since startup, indexed by [`StepKind`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LongestSteps {
-    /// Units of work.
+    /// The largest number of work units in a step.
     pub work: [u64; KINDS_COUNT],
-    /// Processor time in nanoseconds, of steps that a driver has measured.
+    /// The longest CPU time in nanoseconds, among the steps that the driver measured.
     pub cpu_ns: [u64; KINDS_COUNT],
-    /// Steps that took more than a millisecond of it.
+    /// The number of steps that took more than 1 ms of CPU time.
     pub over_1ms_total: u64,
-    /// More than five.
+    /// The number of steps that took more than 5 ms of CPU time.
     pub over_5ms_total: u64,
 }
 
 impl LongestSteps {
-    /// Notes what a step, or a few of which this one had the most work, took.
+    /// Records the CPU time of a step, or of several steps of which this kind did the most work.
     pub fn measured(&mut self, kind: StepKind, cpu_ns: u64) {
         let longest = &mut self.cpu_ns[kind as usize];
         *longest = cpu_ns.max(*longest);
@@ -131,7 +135,7 @@ impl LongestSteps {
     }
 }
 
-/// Counts the work of the step that goes on.
+/// Counts the work of the current step.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     kind: StepKind,
@@ -150,7 +154,7 @@ impl Work {
         self.units += units;
     }
 
-    /// The step turned out to be about something else.
+    /// Reclassifies the current step.
     pub(crate) const fn turns_into(&mut self, kind: StepKind) {
         self.kind = kind;
     }
@@ -160,7 +164,7 @@ impl Work {
         *longest = self.units.max(*longest);
     }
 
-    /// Of the step that goes on.
+    /// Returns the work of the current step so far.
     pub(crate) const fn units(&self) -> u64 {
         self.units
     }
@@ -179,21 +183,21 @@ impl Work {
 }
 
 const KINDS_COUNT: usize = 13;
-/// An operation staged: a frame with its header.
+/// The cost of staging an operation as a frame with its header.
 pub(crate) const STAGED: u64 = 4;
-/// An operation applied.
+/// The cost of applying an operation.
 pub(crate) const APPLIED: u64 = 4;
-/// A stream taken out of its group.
+/// The cost of removing a stream from its group.
 pub(crate) const REMOVED: u64 = 32;
-/// A read answered or taken to its next piece, beside the frames it looked at.
+/// The cost of completing or advancing a read, excluding the frames scanned.
 pub(crate) const READ: u64 = 8;
-/// A stream whose rows are given away, or whose entries leave memory.
+/// The cost of flushing or evicting one stream's index entries.
 pub(crate) const LEFT: u64 = 2;
-/// A stream listed.
+/// The cost of listing a stream.
 pub(crate) const LISTED: u64 = 2;
-/// A row of a checkpoint, beside its bytes.
+/// The cost of a checkpoint row, excluding its bytes.
 pub(crate) const ROW: u64 = 1;
-/// Bytes of a frame that are copied and summed in a unit.
+/// The frame bytes that are copied and checksummed in one unit.
 pub(crate) const COPIED_BYTES: usize = 512;
-/// Bytes of a checkpoint that are encoded and summed in a unit.
+/// The checkpoint bytes that are encoded and checksummed in one unit.
 pub(crate) const BYTES: usize = 128;

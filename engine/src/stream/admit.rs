@@ -1,5 +1,5 @@
-//! Admission: whether a batch may be appended, and which numbers and timestamps it gets (s2-wire.md 4.2-4.4).
-//! Judges by the stream as its leader sees it, changes nothing.
+//! Append admission. Checks an append's conditions against the leader's view of the stream, and assigns sequence
+//! numbers and timestamps according to S2's rules. It modifies no state.
 
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::limits::BATCH_RECORDS_MAX;
@@ -8,30 +8,31 @@ use model::{Batch, Command, FencingToken, Position, Rejected};
 
 use crate::stream::ahead::View;
 
-/// The conditions of one append.
+/// The preconditions of an append.
 #[derive(Debug, Clone, Copy)]
 pub struct Conditions<'a> {
-    /// The number the first record must get.
+    /// The sequence number that the first record must receive.
     pub match_seq_num: Option<u64>,
-    /// The token that must be in force.
+    /// The fencing token that the stream must currently have.
     pub fencing_token: Option<&'a FencingToken>,
 }
 
-/// What an admitted batch gets. Its timestamps are in the scratch that [`admit`] was given.
+/// The positions assigned to an admitted batch. The record timestamps are in the buffer that was passed to [`admit`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
-    /// The first record.
+    /// The position of the first record.
     pub first: Position,
-    /// The number behind the last record, with the last record's timestamp.
+    /// The sequence number after the last record, with the last record's timestamp.
     pub end: Position,
-    /// Commands among the records, with their numbers.
+    /// The command records in the batch, with their sequence numbers.
     pub commands: Vec<(u64, Command)>,
 }
 
-/// Judges `batch` at `now_ms`: the token first, then the number, then timestamps.
+/// Admits `batch` at `now_ms`. Checks the fencing token first, then the sequence number, then the timestamps.
 ///
 /// # Errors
-/// The rejection; it may be told once the state it was judged against is durable.
+///
+/// The rejection. It may be sent to the client only once the state on which it is based is durable.
 pub fn admit(
     stream: View<'_>,
     batch: &Batch,
@@ -74,7 +75,7 @@ fn commands(batch: &Batch, first_seq_num: u64) -> Vec<(u64, Command)> {
     numbered.filter_map(|(seq_num, record)| Some((seq_num, record.command(batch.bytes())?))).collect()
 }
 
-/// Fills `timestamps`, which may not fall below `last`, and returns the last of them.
+/// Fills `timestamps` with values of at least `last`, and returns the final one.
 fn assign_timestamps(
     config: &ResolvedStreamConfig,
     mut last: u64,
@@ -98,7 +99,7 @@ fn assign_timestamps(
     Ok(last)
 }
 
-/// So many random 96-bit nonces may be used with one key; the same bound as the API's (s2-wire.md 4.1).
+/// Maximum number of random 96-bit nonces that may be used with one key. S2 has the same limit.
 const GCM_SEQ_NUM_END: u64 = 1 << 32;
 
 #[cfg(test)]

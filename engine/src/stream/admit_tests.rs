@@ -1,4 +1,4 @@
-//! The append rules as tables: each row is one line of s2-wire.md 4.2-4.3.
+//! Table tests of S2's rules for append conditions and timestamps.
 
 use std::sync::Arc;
 
@@ -28,7 +28,8 @@ fn batch(timestamps: &[Option<u64>]) -> Batch {
 
 const FREE: Conditions<'_> = Conditions { match_seq_num: None, fencing_token: None };
 
-/// `client-prefer 1000: 700 - 900` reads: in that mode, at time 1000, a record with 700, one without, one with 900.
+/// Checks a script such as `client-prefer 1000: 700 - 900`. It gives the mode, the current time, and each record's
+/// timestamp (`-` for none).
 #[track_caller]
 fn check_timestamps(script: &str, expected: &str) {
     let (setting, given) = script.split_once(": ").expect("a colon");

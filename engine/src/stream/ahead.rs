@@ -1,9 +1,12 @@
-//! What the leader of a group has promised of streams and not applied yet: the overlay over its catalog.
+//! Pending stream state: an overlay on a group's catalog with the changes that the leader has proposed but not yet
+//! applied.
 //!
-//! Appends are admitted while earlier ones are still on their way, so a stream has two faces. The agreed one is in the
-//! catalog and changes when an entry is applied. The other is here, for as long as there is an entry on its way that touches
-//! the stream: it goes when the last of them is applied, and then both would say the same. Taking all of it back is dropping
-//! it. [`View`] is a stream as its leader sees it: with what is here, else as agreed.
+//! Appends are pipelined, so the leader admits them while earlier entries are still pending. The catalog holds the
+//! applied state. This overlay holds a stream for as long as a pending entry modifies it, and removes the stream when
+//! the last such entry is applied and both states are equal. Dropping the overlay discards all pending changes.
+//!
+//! A [`StreamView`] is the leader's view of a stream: the pending state where there is one, and otherwise the applied
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -19,35 +22,35 @@ use crate::stream::lease::{Held, Lease};
 use crate::stream::op::BatchOp;
 use crate::stream::state::{Life, Stream, seconds};
 
-/// How far a stream's existence or deletion has come.
+/// The lifecycle state of a stream, including pending changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outlook {
-    /// Its creation is on its way to being durable: appends go on, readers do not see it.
+    /// The creation is pending. Appends are accepted, but readers cannot see the stream.
     Creating,
-    /// It is there.
+    /// The stream exists.
     Active,
-    /// Its deletion is on its way to being durable: appends are refused, readers still see it.
+    /// The deletion is pending. Appends are rejected, but readers can still see the stream.
     DeletingSoon,
-    /// Both its creation and its deletion are on their way: appends are refused, and readers never see it.
+    /// Both the creation and the deletion are pending. Appends are rejected, and readers never see the stream.
     DeletingUnseen,
-    /// It is being deleted: nothing works but deleting it again.
+    /// The deletion has been applied. Every operation fails except another deletion.
     Deleting,
 }
 
-/// What entries on their way will have made of a stream. What they leave alone is as agreed.
+/// The changes that pending entries make to one stream. Unset fields keep their applied value.
 #[derive(Debug)]
 pub(crate) struct StreamAhead {
-    /// The last of them.
+    /// Index of the last pending entry that modifies the stream.
     touched: u64,
-    /// What the next append gets, and the timestamp it may not fall below.
+    /// The sequence number of the next append, and its minimum timestamp.
     next: Position,
-    /// One of them creates the stream, like this.
+    /// The new stream, if a pending entry creates it.
     created: Option<Box<Stream>>,
     token: Option<Option<FencingToken>>,
     config: Option<Arc<ResolvedStreamConfig>>,
     lease: Option<Box<Lease>>,
     is_deleted: bool,
-    /// One of them does what was due: expiry, or a purge.
+    /// True if a pending entry handles the stream's deadline, by expiring records or purging the stream.
     does_what_is_due: bool,
 }
 
@@ -66,83 +69,83 @@ impl StreamAhead {
     }
 }
 
-/// The streams of one group that entries on their way touch. Bounded by what may be on its way.
+/// The streams of one group that pending entries modify. The limit on pending entries bounds its size.
 #[derive(Debug, Default)]
 pub(crate) struct StreamsAhead {
     streams: HashMap<StreamId, StreamAhead, BuildHasherDefault<IdHasher>>,
-    /// Names of streams that are being created.
+    /// The names of the streams whose creation is pending.
     names: BTreeMap<BasinId, BTreeMap<StreamName, StreamId>>,
-    /// Basins whose drop is on its way, and the entry that drops them: what is staged behind it would find no stream.
+    /// Basins whose drop is pending, each with the index of that entry. Later entries would not find their streams.
     dropping: BTreeMap<BasinId, u64>,
-    /// Free places of the catalog that are promised.
+    /// Free catalog slots that are reserved for pending creations.
     reused: BTreeSet<u32>,
-    /// The place after the last that was promised, of the free ones and of new ones.
+    /// The slot after the last reserved free slot. `end` is the slot after the last reserved new slot.
     cursor: u32,
     end: u32,
-    /// The last generation given; 0 when none was.
+    /// The last generation allocated in this overlay, or 0.
     generation: u32,
 }
 
-/// A stream as its leader sees it.
+/// The leader's view of a stream, including pending changes.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
-    /// As agreed; of a stream that is being created, as it will be created.
+    /// The applied state, or the initial state if the creation is pending.
     pub(crate) agreed: &'a Stream,
     ahead: Option<&'a StreamAhead>,
-    /// The entry that drops its basin.
+    /// Index of the pending entry that drops the stream's basin, if any.
     dropped_by: Option<u64>,
 }
 
 impl<'a> View<'a> {
-    /// A stream that nothing on its way touches.
+    /// Returns the view of a stream without pending changes.
     #[must_use]
     pub const fn settled(agreed: &'a Stream) -> Self {
         Self { agreed, ahead: None, dropped_by: None }
     }
 
-    /// The entry after which all that is seen here is agreed; 0 when it is.
+    /// Returns the index that must be applied before this view equals the applied state, or 0 if it already does.
     #[must_use]
     pub(crate) fn touched(&self) -> u64 {
         self.ahead.map_or(0, |ahead| ahead.touched).max(self.dropped_by.unwrap_or(0))
     }
 
-    /// What the next append gets, and the timestamp it may not fall below.
+    /// Returns the sequence number of the next append, and its minimum timestamp.
     #[must_use]
     pub fn next(&self) -> Position {
         self.ahead.map_or(self.agreed.tail, |ahead| ahead.next)
     }
 
-    /// The fencing token that appends are held against; `None` is the empty one.
+    /// Returns the fencing token against which appends are checked. `None` is the empty token.
     #[must_use]
     pub fn token(&self) -> Option<&'a FencingToken> {
         self.ahead.and_then(|ahead| ahead.token.as_ref()).unwrap_or(&self.agreed.token).as_ref()
     }
 
-    /// The configuration that appends follow.
+    /// Returns the configuration that applies to new appends.
     #[must_use]
     pub fn config(&self) -> &'a Arc<ResolvedStreamConfig> {
         self.ahead.and_then(|ahead| ahead.config.as_ref()).unwrap_or(&self.agreed.config)
     }
 
-    /// Its lease, if it ever had one.
+    /// Returns the stream's lease state, if it has ever had a lease.
     #[must_use]
     pub(crate) fn lease(&self) -> Option<&'a Lease> {
         self.ahead.and_then(|ahead| ahead.lease.as_deref()).or(self.agreed.lease.as_deref())
     }
 
-    /// Whether readers and listings may see it.
+    /// Returns whether readers and listings may see the stream.
     #[must_use]
     pub(crate) fn is_visible(&self) -> bool {
         let is_created = self.ahead.is_some_and(|ahead| ahead.created.is_some());
         !is_created || (self.is_deleted() && Mutation::UnseenDeletionShown.is_on())
     }
 
-    /// Whether its deletion, or that of its basin, is on its way.
+    /// Returns whether the deletion of the stream or its basin is pending.
     fn is_deleted(&self) -> bool {
         self.dropped_by.is_some() || self.ahead.is_some_and(|ahead| ahead.is_deleted)
     }
 
-    /// Whether it is there, and will be.
+    /// Returns the lifecycle state, including pending changes.
     #[must_use]
     pub(crate) fn outlook(&self) -> Outlook {
         let is_deleted = self.is_deleted();
@@ -151,19 +154,19 @@ impl<'a> View<'a> {
             Life::Active if is_deleted => Outlook::DeletingSoon,
             Life::Active if !self.is_visible() => Outlook::Creating,
             Life::Active => Outlook::Active,
-            // What is durably deleted stays so, also while its basin goes.
+            // A stream whose deletion has been applied stays deleted while its basin is dropped.
             Life::Deleting if is_deleted && Mutation::DeletedSeenAgain.is_on() => Outlook::DeletingSoon,
             Life::Deleting => Outlook::Deleting,
         }
     }
 
-    /// Whether an entry on its way does what is due of it, or makes an end of it.
+    /// Returns whether a pending entry handles the stream's deadline or deletes the stream.
     #[must_use]
     pub(crate) fn is_attended_to(&self) -> bool {
         self.dropped_by.is_some() || self.ahead.is_some_and(|ahead| ahead.is_deleted || ahead.does_what_is_due)
     }
 
-    /// Whether it is to be deleted for being empty at `now_s`.
+    /// Returns whether the stream is due for deletion at `now_s` under its delete-on-empty setting.
     #[must_use]
     pub(crate) fn is_empty_too_long(&self, now_s: u32) -> bool {
         let deadline = self.agreed.empty_deadline_s(self.config());
@@ -173,7 +176,7 @@ impl<'a> View<'a> {
 }
 
 impl StreamsAhead {
-    /// A stream of the catalog, or one that is being created.
+    /// Returns the view of a stream that is in the catalog or whose creation is pending.
     #[must_use]
     pub(crate) fn view<'a>(&'a self, catalog: &'a Catalog, id: StreamId) -> Option<View<'a>> {
         let ahead = self.streams.get(&id);
@@ -182,20 +185,20 @@ impl StreamsAhead {
         Some(View { agreed, ahead, dropped_by })
     }
 
-    /// The stream that is being created under this name.
+    /// Returns the stream whose creation under this name is pending.
     #[must_use]
     pub(crate) fn named(&self, basin: BasinId, name: &StreamName) -> Option<StreamId> {
         self.names.get(&basin)?.get(name).copied()
     }
 
-    /// Whether the drop of a basin is on its way.
+    /// Returns whether the drop of a basin is pending.
     #[must_use]
     pub(crate) fn is_dropping(&self, basin: BasinId) -> bool {
         self.dropping.contains_key(&basin)
     }
 
-    /// An incarnation for a new stream: behind all that the catalog knows of, and at a place that is free there. `None` after four
-    /// billion creations in the group.
+    /// Allocates the ID of a new stream, with a new generation and a free slot. Returns `None` after four billion
+    /// creations in the group.
     pub(crate) fn allocate(&mut self, catalog: &Catalog) -> Option<StreamId> {
         self.generation = self.generation.max(catalog.generation()).checked_add(1)?;
         let place = self.reuse_a_place(catalog).unwrap_or_else(|| {
@@ -206,7 +209,8 @@ impl StreamsAhead {
         Some(StreamId(u64::from(self.generation) << 32 | u64::from(place)))
     }
 
-    /// The next free place that is not promised. Taken in turn, so that the promised ones lie behind the cursor.
+    /// Reserves the next free slot, if any is unreserved. Slots are taken round-robin, so the reserved ones precede the
+    /// cursor.
     fn reuse_a_place(&mut self, catalog: &Catalog) -> Option<u32> {
         let free = catalog.free();
         if self.reused.len() >= free.len() {
@@ -219,26 +223,28 @@ impl StreamsAhead {
         Some(place)
     }
 
-    /// A creation is on its way.
+    /// Stages the creation of a stream by entry `index`.
     ///
     /// # Panics
-    /// When its name is promised to another stream.
+    ///
+    /// If another pending stream has the same name.
     pub(crate) fn create(&mut self, stream: Stream, index: u64) {
         let (id, basin) = (stream.id, stream.basin);
         let before = self.names.entry(basin).or_default().insert(stream.name.clone(), id);
-        assert!(before.is_none(), "a name is given to one stream");
+        assert!(before.is_none(), "stream names are unique");
         let ahead = StreamAhead { touched: index, created: Some(Box::new(stream)), ..StreamAhead::new(Position::ZERO) };
-        assert!(self.streams.insert(id, ahead).is_none(), "an incarnation is given once");
+        assert!(self.streams.insert(id, ahead).is_none(), "stream IDs are unique");
     }
 
-    /// Admitted records are on their way, in the entry `index`.
+    /// Stages an admitted batch in entry `index`.
     ///
     /// # Panics
-    /// When they do not follow those before them.
+    ///
+    /// If the batch does not directly follow the previous one.
     pub(crate) fn append(&mut self, catalog: &Catalog, op: &BatchOp, index: u64) {
         let ahead = self.touch(catalog, op.stream, index);
-        assert_eq!(op.first.seq_num, ahead.next.seq_num, "numbers are dense");
-        assert!(op.end.timestamp >= ahead.next.timestamp, "timestamps never fall");
+        assert_eq!(op.first.seq_num, ahead.next.seq_num, "sequence numbers are contiguous");
+        assert!(op.end.timestamp >= ahead.next.timestamp, "timestamps never decrease");
         ahead.next = op.end;
         if op.commands.is_empty() {
             return;
@@ -250,19 +256,19 @@ impl StreamsAhead {
         }
     }
 
-    /// A fence is on its way. Another token than the one in force ends a lease.
+    /// Stages a fence command. A token that differs from the current one ends the lease.
     fn fence(&mut self, catalog: &Catalog, id: StreamId, token: &FencingToken) {
         let token = (!token.as_str().is_empty()).then(|| token.clone());
-        let view = self.view(catalog, id).expect("records are staged only to streams that are there");
+        let view = self.view(catalog, id).expect("records are staged only for existing streams");
         let is_same = planted!(token.as_ref() == view.token(), LeaseEndedBySameFence => false);
         let lease = view.lease().filter(|lease| !is_same && lease.held.is_some());
         let ended = lease.map(|lease| Box::new(Lease { generation: lease.generation, held: None }));
-        let ahead = self.streams.get_mut(&id).expect("just touched");
+        let ahead = self.streams.get_mut(&id).expect("the caller has added the stream to the overlay");
         ahead.token = Some(token);
         ahead.lease = ended.or_else(|| ahead.lease.take());
     }
 
-    /// The planted bug [`Mutation::SeqNumReused`].
+    /// Implements the planted bug [`Mutation::SeqNumReused`].
     pub(crate) fn rewind(&mut self, catalog: &Catalog, id: StreamId) {
         let tail = catalog.get(id).map_or(Position::ZERO, |stream| stream.tail);
         if let Some(ahead) = self.streams.get_mut(&id) {
@@ -270,62 +276,62 @@ impl StreamsAhead {
         }
     }
 
-    /// Another configuration is on its way.
+    /// Stages a configuration change.
     pub(crate) fn configure(&mut self, catalog: &Catalog, id: StreamId, config: Arc<ResolvedStreamConfig>, index: u64) {
         self.touch(catalog, id, index).config = Some(config);
     }
 
-    /// Its lease is being given or renewed.
+    /// Stages the acquisition or renewal of a lease.
     pub(crate) fn put_lease(&mut self, catalog: &Catalog, id: StreamId, held: Held, generation: u64, index: u64) {
         self.touch(catalog, id, index).lease = Some(Box::new(Lease { generation, held: Some(held) }));
     }
 
-    /// Its deletion is on its way.
+    /// Stages the deletion of a stream.
     pub(crate) fn delete(&mut self, catalog: &Catalog, id: StreamId, index: u64) {
         self.touch(catalog, id, index).is_deleted = true;
     }
 
-    /// What was due of it is on its way.
+    /// Records that entry `index` handles the stream's deadline.
     pub(crate) fn do_what_is_due(&mut self, catalog: &Catalog, id: StreamId, index: u64) {
         self.touch(catalog, id, index).does_what_is_due = true;
     }
 
-    /// The drop of a basin is on its way: its streams take nothing more.
+    /// Stages the drop of a basin. Its streams accept no further changes.
     pub(crate) fn drop_basin(&mut self, basin: BasinId, index: u64) {
         self.dropping.insert(basin, index);
     }
 
     fn touch(&mut self, catalog: &Catalog, id: StreamId, index: u64) -> &mut StreamAhead {
-        let tail = || catalog.get(id).expect("what is staged is of a stream that is there").tail;
+        let tail = || catalog.get(id).expect("changes are staged only for existing streams").tail;
         let ahead = self.streams.entry(id).or_insert_with(|| StreamAhead::new(tail()));
         assert!(ahead.touched <= index, "entries are staged in order");
         ahead.touched = index;
         ahead
     }
 
-    /// The creation of a stream is applied: it is in the catalog now.
+    /// Records that a stream's creation has been applied, so that the stream is now in the catalog.
     pub(crate) fn created(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id).and_then(|ahead| ahead.created.take()) else { return };
         self.reused.remove(&place_of(id));
-        let names = self.names.get_mut(&stream.basin).expect("what is being created is listed under its basin");
+        let names = self.names.get_mut(&stream.basin).expect("a pending stream is listed under its basin");
         names.remove(&stream.name);
         if names.is_empty() {
             self.names.remove(&stream.basin);
         }
     }
 
-    /// The entry `index` is applied, as far as this stream is concerned: when it is the last one that touches the stream, both
-    /// faces agree from here on.
+    /// Records that entry `index` has been applied to a stream. Removes the stream from the overlay if no later entry
+    /// modifies it.
     pub(crate) fn applied(&mut self, id: StreamId, index: u64) {
         if let hashbrown::hash_map::Entry::Occupied(ahead) = self.streams.entry(id)
             && ahead.get().touched <= index
         {
-            assert!(ahead.get().created.is_none(), "a creation is applied before all that follows it");
+            assert!(ahead.get().created.is_none(), "a creation is applied before later changes to the stream");
             ahead.remove();
         }
     }
 
-    /// The drop of a basin is applied.
+    /// Records that the drop of a basin has been applied.
     pub(crate) fn basin_dropped(&mut self, basin: BasinId, index: u64) {
         if self.dropping.get(&basin).is_some_and(|dropped_by| *dropped_by <= index) {
             self.dropping.remove(&basin);
@@ -337,39 +343,41 @@ impl StreamsAhead {
         self.streams.is_empty() && self.dropping.is_empty()
     }
 
-    /// Proves what must hold of it beside the catalog, when everything up to `applied` is applied and nothing behind `last` is
-    /// staged. For tests and the simulator: it looks at everything.
+    /// Checks the invariants against the catalog, given the applied index and the last staged index. It scans all
+    /// state, so it is only for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    ///
+    /// If an invariant is violated.
     pub(crate) fn check(&self, catalog: &Catalog, applied: u64, last: u64) {
         let mut created = 0;
         for (id, ahead) in &self.streams {
-            assert!(ahead.touched > applied && ahead.touched <= last, "what is ahead is on its way");
+            assert!(ahead.touched > applied && ahead.touched <= last, "every overlay stream belongs to a pending entry");
             let agreed = catalog.get(*id);
             match &ahead.created {
                 Some(stream) => {
                     created += 1;
-                    assert!(agreed.is_none(), "what is created is not there before");
-                    assert_eq!(self.named(stream.basin, &stream.name), Some(*id), "what is created has its name");
-                    assert_eq!(catalog.find(stream.basin, &stream.name), None, "a name is free before it is given");
-                    assert_eq!(seconds(stream.created_ms), stream.written_s, "nothing is written before it is there");
+                    assert!(agreed.is_none(), "a pending stream is not in the catalog");
+                    assert_eq!(self.named(stream.basin, &stream.name), Some(*id), "a pending stream is found by its name");
+                    assert_eq!(catalog.find(stream.basin, &stream.name), None, "the name of a pending stream is unused in the catalog");
+                    assert_eq!(seconds(stream.created_ms), stream.written_s, "a pending stream has not been written");
                 }
                 None => {
-                    let tail = agreed.expect("what is touched is there").tail;
-                    assert!(tail.seq_num <= ahead.next.seq_num, "the next number is not behind the tail");
-                    assert!(tail.timestamp <= ahead.next.timestamp, "timestamps never fall");
+                    let tail = agreed.expect("a modified stream is in the catalog").tail;
+                    assert!(tail.seq_num <= ahead.next.seq_num, "the next sequence number is at least the tail");
+                    assert!(tail.timestamp <= ahead.next.timestamp, "timestamps never decrease");
                 }
             }
         }
-        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), created, "who has a name is being created");
-        assert!(self.reused.len() <= created, "a place is promised to a stream that is being created");
-        assert!(self.reused.is_subset(catalog.free()), "what is promised is free until it is given");
-        assert!(self.dropping.values().all(|index| *index > applied && *index <= last), "a drop ahead is on its way");
+        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), created, "every reserved name belongs to a pending stream");
+        assert!(self.reused.len() <= created, "every reserved slot belongs to a pending stream");
+        assert!(self.reused.is_subset(catalog.free()), "a reserved slot is free in the catalog");
+        assert!(self.dropping.values().all(|index| *index > applied && *index <= last), "every basin drop belongs to a pending entry");
     }
 }
 
-/// Hashes ids, which are given in order and never chosen by a client: the same on every run.
+/// A deterministic hasher for stream IDs. They are allocated sequentially and never chosen by a client, so it needs no
+/// random seed.
 #[derive(Debug, Default)]
 pub(crate) struct IdHasher(u64);
 
@@ -390,7 +398,7 @@ impl Hasher for IdHasher {
     }
 }
 
-/// 2^64 divided by the golden ratio: it spreads what lies close together.
+/// 2^64 divided by the golden ratio, the multiplier of Fibonacci hashing.
 const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[cfg(test)]

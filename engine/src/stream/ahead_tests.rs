@@ -1,4 +1,5 @@
-//! The overlay beside a catalog: what is seen before it is applied, and that nothing is left of it when it is dropped.
+//! Tests of the pending overlay: the visibility of changes before they are applied, and their removal when the overlay
+//! is dropped.
 
 use model::config::StreamConfig;
 use model::lease::{LeaseDuration, LeaseHolder};
@@ -9,18 +10,18 @@ fn name(text: &str) -> StreamName {
     StreamName::try_from(text).expect("valid")
 }
 
-/// A catalog with these streams, all of basin 1.
+/// Returns a catalog with these streams, all in basin 1.
 fn catalog(names: &[&str]) -> Catalog {
     let mut catalog = Catalog::default();
     for text in names {
-        let id = StreamsAhead::default().allocate(&catalog).expect("there are numbers");
+        let id = StreamsAhead::default().allocate(&catalog).expect("an ID is available");
         catalog.insert(Stream::new(id, BasinId(1), name(text), Arc::default(), 0));
     }
     catalog
 }
 
 fn id_of(catalog: &Catalog, text: &str) -> StreamId {
-    catalog.find(BasinId(1), &name(text)).expect("it is there")
+    catalog.find(BasinId(1), &name(text)).expect("the stream exists")
 }
 
 fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp {
@@ -38,7 +39,7 @@ fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp
 }
 
 fn create(ahead: &mut StreamsAhead, catalog: &Catalog, text: &str, index: u64) -> StreamId {
-    let id = ahead.allocate(catalog).expect("there are numbers");
+    let id = ahead.allocate(catalog).expect("an ID is available");
     ahead.create(Stream::new(id, BasinId(1), name(text), Arc::default(), 0), index);
     id
 }
@@ -64,14 +65,14 @@ fn what_is_on_its_way_is_seen_until_its_last_entry_is_applied_and_not_when_it_is
             .resolve(&StreamConfig::default()),
     );
     ahead.configure(&catalog, a, Arc::clone(&config), 9);
-    let seen = ahead.view(&catalog, a).expect("it is there");
+    let seen = ahead.view(&catalog, a).expect("the stream exists");
     assert_eq!((seen.next().seq_num, seen.agreed.tail.seq_num, seen.touched()), (5, 0, 9));
     assert_eq!((seen.token().map(FencingToken::as_str), seen.config()), (Some("me"), &config));
     ahead.applied(a, 8);
     assert!(!ahead.is_empty(), "its last entry is not applied");
     ahead.applied(a, 9);
     assert!(ahead.is_empty());
-    let seen = ahead.view(&catalog, a).expect("it is there");
+    let seen = ahead.view(&catalog, a).expect("the stream exists");
     assert_eq!((seen.next(), seen.token(), seen.touched()), (Position::ZERO, None, 0));
 }
 
@@ -82,15 +83,15 @@ fn a_stream_that_is_created_has_its_name_and_place_and_no_other_gets_them() {
     catalog.remove(b);
     let mut ahead = StreamsAhead::default();
     let d = create(&mut ahead, &catalog, "d", 1);
-    assert_eq!(place_of(d), place_of(b), "a free place is used again");
+    assert_eq!(place_of(d), place_of(b), "a free slot is reused");
     let e = create(&mut ahead, &catalog, "e", 1);
     let f = create(&mut ahead, &catalog, "f", 2);
-    assert_eq!([e, f].map(place_of), [3, 4], "none was left");
+    assert_eq!([e, f].map(place_of), [3, 4], "no free slot was left");
     assert_eq!(ahead.named(BasinId(1), &name("e")), Some(e));
-    let seen = ahead.view(&catalog, e).expect("on its way");
+    let seen = ahead.view(&catalog, e).expect("the creation is pending");
     assert_eq!((seen.outlook(), seen.is_visible(), seen.touched()), (Outlook::Creating, false, 1));
     ahead.check(&catalog, 0, 2);
-    // Applied, it is the catalog's.
+    // Once applied, the stream is in the catalog.
     catalog.insert(Stream::new(d, BasinId(1), name("d"), Arc::default(), 0));
     ahead.created(d);
     ahead.applied(d, 1);
@@ -99,7 +100,7 @@ fn a_stream_that_is_created_has_its_name_and_place_and_no_other_gets_them() {
         (None, Some(Outlook::Active))
     );
     ahead.check(&catalog, 0, 2);
-    // Dropped, the others never were.
+    // Dropping the overlay discards the other creations.
     ahead = StreamsAhead::default();
     assert!(ahead.view(&catalog, e).is_none() && ahead.named(BasinId(1), &name("f")).is_none());
     catalog.check();
@@ -119,7 +120,7 @@ fn places_that_are_promised_come_round_only_when_they_are_free_again() {
     ahead.applied(ids[0], 1);
     catalog.remove(ids[0]);
     let ids = ["g", "h", "i"].map(|text| create(&mut ahead, &catalog, text, 2));
-    assert_eq!(ids.map(place_of), [2, 0, 4], "in turn, and a new one when all are promised");
+    assert_eq!(ids.map(place_of), [2, 0, 4], "slots are taken round-robin, and a new one is added when all are reserved");
     ahead.check(&catalog, 0, 2);
 }
 
@@ -129,7 +130,7 @@ fn deletions_and_drops_are_seen_at_once() {
     let mut ahead = StreamsAhead::default();
     let c = create(&mut ahead, &catalog, "c", 1);
     ahead.delete(&catalog, id_of(&catalog, "a"), 2);
-    let outlook = |ahead: &StreamsAhead, id| ahead.view(&catalog, id).expect("it is there").outlook();
+    let outlook = |ahead: &StreamsAhead, id| ahead.view(&catalog, id).expect("the stream exists").outlook();
     assert_eq!(outlook(&ahead, id_of(&catalog, "a")), Outlook::DeletingSoon);
     assert_eq!(outlook(&ahead, c), Outlook::Creating);
     ahead.drop_basin(BasinId(1), 3);
@@ -155,5 +156,5 @@ fn another_fence_ends_a_lease_and_the_same_one_does_not() {
     ahead.append(&catalog, &batch(a, 1, 2, Some("t")), 2);
     assert_eq!(lease(&ahead), Some(Lease { generation: 1, held: Some(held) }));
     ahead.append(&catalog, &batch(a, 2, 3, Some("u")), 3);
-    assert_eq!(lease(&ahead), Some(Lease { generation: 1, held: None }), "its number stays taken");
+    assert_eq!(lease(&ahead), Some(Lease { generation: 1, held: None }), "the generation is kept");
 }

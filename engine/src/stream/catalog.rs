@@ -1,4 +1,4 @@
-//! The streams of one group: by incarnation, by name in order, by deadline.
+//! The stream catalog of one group, indexed by ID, by name and by deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -12,40 +12,40 @@ use crate::stream::state::Stream;
 
 /// All streams of a group.
 ///
-/// A [`StreamId`] is a place in the table (low 32 bits) and a generation (high 32 bits) that grows with every
-/// creation, so that a place can be used again without being mistaken for its former stream.
+/// A [`StreamId`] consists of a slot in this table (low 32 bits) and a generation (high 32 bits). The generation
+/// increases with every creation, so a reused slot is never mistaken for its former stream.
 #[derive(Debug, Default)]
 pub struct Catalog {
     slots: Vec<Option<Box<Stream>>>,
-    /// Places that no stream has.
+    /// The unused slots.
     free: BTreeSet<u32>,
     names: BTreeMap<BasinId, BTreeMap<StreamName, u32>>,
-    /// Basins that are gone, and of which other groups of the shard may have streams left: few, for a moment.
+    /// Dropped basins of which the shard's other groups may still have streams. They are few and short-lived.
     dropped: BTreeSet<BasinId>,
-    /// Basins of `dropped` whose streams are not all taken out yet. Nobody finds one of them any more.
+    /// The basins in `dropped` whose streams have not all been removed yet. Lookups no longer find those streams.
     leaving: BTreeSet<BasinId>,
-    /// (seconds since the Unix epoch, place) of every stream that has a deadline.
+    /// The deadline, in seconds since the Unix epoch, and the slot of every stream that has a deadline.
     deadlines: BTreeSet<(u32, u32)>,
     configs: BTreeSet<Arc<ResolvedStreamConfig>>,
-    /// With so many, those that nobody has any more are looked for.
+    /// The size of `configs` at which unused configurations are next removed.
     configs_max: usize,
     generation: u32,
     count: usize,
-    /// What is stored, by basin. Invariant: the sum of the streams' indices.
+    /// Storage usage by basin. Invariant: it equals the sum over the streams' indexes.
     pub(crate) stored: Stored,
 }
 
-/// Metered bytes that are stored, by basin.
+/// Stored metered bytes, by basin.
 #[derive(Debug, Default)]
 pub(crate) struct Stored(BTreeMap<BasinId, u64>);
 
 impl Stored {
-    /// Counts what was appended.
+    /// Adds appended bytes to a basin's usage.
     pub(crate) fn add(&mut self, basin: BasinId, metered_bytes: u64) {
         *self.0.entry(basin).or_default() += metered_bytes;
     }
 
-    /// Counts what is gone.
+    /// Subtracts removed bytes from a basin's usage.
     pub(crate) fn take(&mut self, basin: BasinId, metered_bytes: u64) {
         if let Some(stored) = self.0.get_mut(&basin) {
             *stored = stored.saturating_sub(metered_bytes);
@@ -55,33 +55,34 @@ impl Stored {
         }
     }
 
-    /// Basins behind this one that have something stored, in order.
+    /// Returns the non-empty basins after `basin` in order, each with its usage.
     pub(crate) fn basins_after(&self, basin: BasinId) -> impl Iterator<Item = (BasinId, u64)> + '_ {
         self.0.range((Bound::Excluded(basin), Bound::Unbounded)).map(|(basin, stored)| (*basin, *stored))
     }
 
-    /// What a basin has stored.
+    /// Returns a basin's usage in metered bytes.
     #[must_use]
     pub(crate) fn of(&self, basin: BasinId) -> u64 {
         self.0.get(&basin).copied().unwrap_or(0)
     }
 }
 
-/// Where in the table of its group a stream is.
+/// Returns the catalog slot of a stream.
 pub(crate) const fn place_of(id: StreamId) -> u32 {
     (id.0 & 0xffff_ffff) as u32
 }
 
-/// Which creation of its group made the stream: a later one has a greater number.
+/// Returns the generation of a stream. A later creation in the group has a higher generation.
 pub(crate) const fn generation_of(id: StreamId) -> u32 {
     (id.0 >> 32) as u32
 }
 
 impl Catalog {
-    /// Adds a stream under its incarnation and name.
+    /// Adds a stream under its ID and name.
     ///
     /// # Panics
-    /// When its place or name is taken.
+    ///
+    /// If its slot or name is taken.
     pub fn insert(&mut self, stream: impl Into<Box<Stream>>) -> &mut Stream {
         let mut stream = stream.into();
         stream.config = self.intern(Arc::clone(&stream.config));
@@ -95,18 +96,19 @@ impl Catalog {
         self.free.remove(&slot);
         self.stored.add(stream.basin, stream.index.metered_bytes());
         let names = self.names.entry(stream.basin).or_default();
-        assert!(names.insert(stream.name.clone(), slot).is_none(), "a name is given to one stream");
+        assert!(names.insert(stream.name.clone(), slot).is_none(), "stream names are unique");
         let place = &mut self.slots[slot as usize];
-        assert!(place.is_none(), "a place is given to one stream");
+        assert!(place.is_none(), "a slot holds one stream");
         self.count += 1;
         place.insert(stream)
     }
 
-    /// Gives a stream of a checkpoint its place. It is found by its name, and listed otherwise, only after
-    /// [`Catalog::list_placed`].
+    /// Loads a stream from a checkpoint into its slot. It appears in the other indexes only after
+    /// [`Catalog::finish_load`].
     ///
     /// # Panics
-    /// When its place is taken.
+    ///
+    /// If its slot is taken.
     pub(crate) fn place(&mut self, mut stream: Box<Stream>) {
         stream.config = self.intern(Arc::clone(&stream.config));
         self.generation = self.generation.max(generation_of(stream.id));
@@ -115,18 +117,18 @@ impl Catalog {
             self.slots.resize_with(at + 1, || None);
         }
         let taken = self.slots[at].replace(stream);
-        assert!(taken.is_none(), "a place is given to one stream");
+        assert!(taken.is_none(), "a slot holds one stream");
     }
 
-    /// Lists all streams that were placed: to look up a million names one by one would be most of the time that a start takes.
+    /// Indexes all loaded streams in bulk. Inserting a million names one at a time would dominate the startup time.
     ///
-    /// Rows of a checkpoint are of different ages. A stream that was purged after its row was written may have given its name to
-    /// one whose row came later: then only the later one is there.
+    /// The rows of a checkpoint have different ages. A stream that was purged after its row was written may share its
+    /// name with a stream in a later row, in which case only the later stream is kept.
     pub(crate) fn list_placed(&mut self) {
-        assert!(self.names.is_empty(), "a checkpoint comes first");
+        assert!(self.names.is_empty(), "a checkpoint is loaded into an empty catalog");
         let placed = self.slots.iter().flatten();
         let mut names: Vec<_> = placed.map(|stream| (stream.basin, stream.name.clone(), stream.id)).collect();
-        // The higher half of a number is its generation.
+        // The generation is the high half of an ID, so later streams sort last.
         names.sort_unstable();
         names.dedup_by(|later, earlier| {
             let is_same = (later.0, &later.1) == (earlier.0, &earlier.1);
@@ -156,7 +158,7 @@ impl Catalog {
         self.deadlines = deadlines.into_iter().collect();
     }
 
-    /// Keeps one copy of equal configurations.
+    /// Returns a shared copy of `config`, so that equal configurations are stored once.
     pub fn intern(&mut self, config: Arc<ResolvedStreamConfig>) -> Arc<ResolvedStreamConfig> {
         if let Some(same) = self.configs.get(&config) {
             return Arc::clone(same);
@@ -169,35 +171,35 @@ impl Catalog {
         config
     }
 
-    /// The stream of this incarnation.
+    /// Returns the stream with this ID.
     #[must_use]
     pub fn get(&self, id: StreamId) -> Option<&Stream> {
         self.slots.get(place_of(id) as usize)?.as_deref().filter(|s| s.id == id)
     }
 
-    /// The stream of this incarnation.
+    /// Returns the stream with this ID mutably.
     pub fn get_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.slots.get_mut(place_of(id) as usize)?.as_deref_mut().filter(|s| s.id == id)
     }
 
-    /// The latest generation given; recovery must not fall behind it.
+    /// Returns the latest allocated generation. Recovery must restore at least this value.
     #[must_use]
     pub const fn generation(&self) -> u32 {
         self.generation
     }
 
-    /// Goes on giving generations behind this one.
+    /// Ensures that future generations are greater than `generation`.
     pub fn skip_generations(&mut self, generation: u32) {
         self.generation = self.generation.max(generation);
     }
 
-    /// Whatever stream has the place of `id` now.
+    /// Returns the stream that currently occupies the slot of `id`, whatever its generation.
     #[must_use]
     pub fn at_place_of(&self, id: StreamId) -> Option<&Stream> {
         self.slots.get(place_of(id) as usize)?.as_deref()
     }
 
-    /// The stream of this name.
+    /// Returns the ID of the stream with this name.
     #[must_use]
     pub fn find(&self, basin: BasinId, name: &StreamName) -> Option<StreamId> {
         if self.is_leaving(basin) {
@@ -207,7 +209,7 @@ impl Catalog {
         self.slots[slot as usize].as_ref().map(|s| s.id)
     }
 
-    /// Takes a stream out and frees its name and place.
+    /// Removes a stream, and frees its name and slot.
     pub fn remove(&mut self, id: StreamId) -> Option<Stream> {
         self.get(id)?;
         if !Mutation::DeadlineNotCleared.is_on() {
@@ -225,7 +227,7 @@ impl Catalog {
         Some(*stream)
     }
 
-    /// Lists the stream under a deadline, or under none if 0.
+    /// Sets a stream's deadline. 0 clears it.
     pub fn set_deadline(&mut self, id: StreamId, deadline_s: u32) {
         let Some(stream) = self.get_mut(id) else { return };
         let before = std::mem::replace(&mut stream.deadline_s, deadline_s);
@@ -240,20 +242,20 @@ impl Catalog {
         }
     }
 
-    /// Brings the deadline of a stream up to date.
+    /// Recomputes a stream's deadline.
     pub fn refresh_deadline(&mut self, id: StreamId) {
         if let Some(deadline_s) = self.get(id).map(Stream::next_deadline_s) {
             self.set_deadline(id, deadline_s);
         }
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     #[must_use]
     pub fn first_deadline_s(&self) -> Option<u32> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// A stream whose deadline has come at `now_s`.
+    /// Returns a stream whose deadline has passed at `now_s`.
     #[must_use]
     pub fn due(&self, now_s: u32) -> Option<StreamId> {
         let (at, slot) = self.deadlines.first()?;
@@ -263,7 +265,7 @@ impl Catalog {
         self.slots[*slot as usize].as_ref().map(|s| s.id)
     }
 
-    /// Streams of a basin in order of name.
+    /// Returns the matching streams of a basin in name order.
     pub fn list<'a>(
         &'a self,
         basin: BasinId,
@@ -282,21 +284,22 @@ impl Catalog {
             .filter_map(|(_, slot)| self.slots[*slot as usize].as_deref())
     }
 
-    /// A basin is gone, and its streams with it; that is remembered until the other groups have dropped it as well. Returns
-    /// whether streams have to be taken out: they are the longer work, and nobody waits for it.
+    /// Marks a basin and its streams as dropped. The mark stays until the other groups have dropped the basin too.
+    ///
+    /// Returns whether streams remain to be removed. That takes longer and happens in the background.
     pub fn drop_basin(&mut self, basin: BasinId) -> bool {
         self.dropped.insert(basin);
         self.stored.0.remove(&basin);
         self.names.contains_key(&basin) && self.leaving.insert(basin)
     }
 
-    /// Whether a basin is gone and has streams left to be taken out.
+    /// Returns whether a basin is dropped and still has streams to be removed.
     #[must_use]
     pub fn is_leaving(&self, basin: BasinId) -> bool {
         self.leaving.contains(&basin)
     }
 
-    /// The next stream to take out of a basin that is gone. Without one, that is done.
+    /// Returns the next stream to remove from a dropped basin. If there is none, ends the purge.
     pub fn next_leaving(&mut self, basin: BasinId) -> Option<StreamId> {
         let left = usize::from(Mutation::DropLeavesAStream.is_on());
         let slot = self.names.get(&basin).filter(|names| names.len() > left).and_then(|names| names.values().next());
@@ -307,74 +310,75 @@ impl Catalog {
         next
     }
 
-    /// Whether a basin is gone, and other groups may have streams of it.
+    /// Returns whether a basin is dropped here while other groups may still have its streams.
     #[must_use]
     pub fn is_dropped(&self, basin: BasinId) -> bool {
         self.dropped.contains(&basin)
     }
 
-    /// Basins that are gone, and of which other groups may have streams.
+    /// Returns the dropped basins of which other groups may still have streams.
     pub(crate) fn dropped(&self) -> impl Iterator<Item = BasinId> + '_ {
         self.dropped.iter().copied()
     }
 
-    /// Leaves it to the shard to remember that a basin is gone.
+    /// Forgets a dropped basin, which the shard tracks from now on.
     pub(crate) fn forget_dropped(&mut self, basin: BasinId) {
         self.dropped.remove(&basin);
     }
 
-    /// How many streams there are.
+    /// Returns the number of streams.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether there is no stream.
+    /// Returns whether there are no streams.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Places in use or free: what a walk over all streams has to visit.
+    /// Returns the number of used and free slots, all of which a full scan must visit.
     #[must_use]
     pub const fn places(&self) -> usize {
         self.slots.len()
     }
 
-    /// Streams at these places.
+    /// Returns the streams in a range of slots, each with its slot.
     pub fn at_places(&self, places: Range<usize>) -> impl Iterator<Item = (usize, &Stream)> {
         let (start, end) = (places.start, places.end.min(self.slots.len()));
         let slots = self.slots.get(start..end).unwrap_or_default();
         slots.iter().enumerate().filter_map(move |(at, s)| Some((start + at, s.as_deref()?)))
     }
 
-    /// Places below [`Catalog::places`] that no stream has.
+    /// Returns the unused slots below [`Catalog::slots_count`].
     #[must_use]
     pub(crate) const fn free(&self) -> &BTreeSet<u32> {
         &self.free
     }
 
-    /// What of the catalog was in a checkpoint says no more than that: nothing before is replayed, or all of it was lost.
+    /// Resets the `as_of` index of every stream, for when no earlier entry will be replayed or all of them were lost.
     pub(crate) fn forget_ages(&mut self) {
         self.slots.iter_mut().flatten().for_each(|stream| stream.as_of = 0);
     }
 
-    /// Proves what must hold of it. For tests and the simulator: it looks at everything.
+    /// Checks the invariants. It scans all state, so it is only for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    ///
+    /// If an invariant is violated.
     pub(crate) fn check(&self) {
         let mut stored = Stored::default();
         let mut deadlines = 0;
         for (place, stream) in self.from_place(0) {
             stream.check();
-            assert_eq!(place_of(stream.id) as usize, place, "a stream is where its number says");
-            assert!(generation_of(stream.id) <= self.generation, "no generation is given twice");
+            assert_eq!(place_of(stream.id) as usize, place, "a stream is in the slot that its ID names");
+            assert!(generation_of(stream.id) <= self.generation, "no generation exceeds the last allocated one");
             if self.is_leaving(stream.basin) {
-                assert_eq!(self.find(stream.basin, &stream.name), None, "what is only to be taken out is not found");
+                assert_eq!(self.find(stream.basin, &stream.name), None, "a stream that awaits purging is not found");
             } else {
                 assert_eq!(self.find(stream.basin, &stream.name), Some(stream.id), "a stream is found by its name");
-                assert!(!self.is_dropped(stream.basin), "nothing is left of a basin that is gone");
+                assert!(!self.is_dropped(stream.basin), "a purged basin has no streams");
                 stored.add(stream.basin, stream.index.metered_bytes());
             }
             if stream.deadline_s != 0 {
@@ -382,23 +386,23 @@ impl Catalog {
                 assert!(self.deadlines.contains(&(stream.deadline_s, place_of(stream.id))), "a deadline is listed");
             }
         }
-        assert_eq!(self.from_place(0).count(), self.count, "streams are counted");
-        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.count, "who has a name is there");
-        assert_eq!(self.deadlines.len(), deadlines, "who has a deadline is there");
-        assert_eq!(self.free.len() + self.count, self.slots.len(), "a place is free or has a stream");
-        assert!(self.free.iter().all(|place| self.slots[*place as usize].is_none()), "what is free has no stream");
+        assert_eq!(self.from_place(0).count(), self.count, "the count matches the streams");
+        assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.count, "every name belongs to a stream");
+        assert_eq!(self.deadlines.len(), deadlines, "every deadline belongs to a stream");
+        assert_eq!(self.free.len() + self.count, self.slots.len(), "every slot is either free or occupied");
+        assert!(self.free.iter().all(|place| self.slots[*place as usize].is_none()), "a free slot has no stream");
         let by_basin =
             |stored: &Stored| stored.basins_after(BasinId(0)).filter(|(_, bytes)| *bytes > 0).collect::<Vec<_>>();
-        assert_eq!(by_basin(&self.stored), by_basin(&stored), "what is stored is counted");
+        assert_eq!(by_basin(&self.stored), by_basin(&stored), "the usage matches the streams");
     }
 
-    /// Streams at places from `from` on.
+    /// Returns the streams from slot `from` onwards, each with its slot.
     pub fn from_place(&self, from: usize) -> impl Iterator<Item = (usize, &Stream)> {
         self.slots.iter().enumerate().skip(from).filter_map(|(place, s)| Some((place, s.as_deref()?)))
     }
 }
 
-/// Beyond so many different configurations, those that no stream has any more are forgotten.
+/// Minimum number of distinct configurations at which unused ones are removed.
 const CONFIGS_SWEEP: usize = 1024;
 
 #[cfg(test)]
@@ -407,7 +411,7 @@ mod tests {
     use crate::stream::ahead::StreamsAhead;
 
     fn stream(catalog: &mut Catalog, basin: u64, name: &str) -> StreamId {
-        let id = StreamsAhead::default().allocate(catalog).expect("there are numbers");
+        let id = StreamsAhead::default().allocate(catalog).expect("an ID is available");
         let name = StreamName::try_from(name).expect("valid");
         catalog.insert(Stream::new(id, BasinId(basin), name, Arc::default(), 0));
         catalog.check();
@@ -432,7 +436,7 @@ mod tests {
         assert_eq!(list("a/", "a/2", 2), ("a/3".into(), false));
         assert_eq!(list("a/", "a", 1), ("a/1".into(), true), "a start before the prefix begins at the prefix");
         assert_eq!(list("a/", "b", 9), (String::new(), false));
-        assert_eq!(list("a/", "", 3), ("a/1 a/2 a/3".into(), false), "more is only said when there is more");
+        assert_eq!(list("a/", "", 3), ("a/1 a/2 a/3".into(), false), "a full last page does not report more");
     }
 
     #[test]

@@ -1,27 +1,26 @@
-//! Ids of basins that are gone, in few bytes however many they are.
+//! A compact set of the IDs of deleted basins.
 //!
-//! Ids are given in order, so what lies between two that are gone is mostly gone as well. Neighbours make one range: there are
-//! never more ranges than ids between them that are not here. Those are basins that exist, at most as many as may, and those
-//! that were gone before the process began.
+//! IDs are allocated sequentially, so the set is stored as ranges. The number of ranges is bounded by the IDs in the
+//! gaps, which belong to existing basins (a bounded number) or to basins deleted before this process started.
 //!
-//! A checkpoint keeps the last [`LAST_MAX`] only. Nobody asks for what was gone before a start; but group 0 may not have heard
-//! of the last ones, and has them dropped again then.
+//! A checkpoint stores only the latest [`LAST_MAX`] IDs. No request refers to a basin that was deleted before a
+//! restart, but the metadata group may have missed the latest confirmations and then repeats those drops.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use model::BasinId;
 
-/// A set of basins.
+/// The set of deleted basins.
 #[derive(Debug, Default)]
 pub(crate) struct GoneBasins {
-    /// First and last id of each range. Invariant: between two ranges is at least one id.
+    /// The first and last ID of each range. Invariant: ranges are separated by at least one ID.
     ranges: BTreeMap<u64, u64>,
-    /// Those that were added last, latest last.
+    /// The most recently added IDs, oldest first.
     last: VecDeque<BasinId>,
 }
 
 impl GoneBasins {
-    /// Adds one.
+    /// Adds a basin.
     pub(crate) fn insert(&mut self, BasinId(id): BasinId) {
         if self.contains(BasinId(id)) {
             return;
@@ -36,19 +35,19 @@ impl GoneBasins {
         self.ranges.insert(first, last);
     }
 
-    /// Those that were added last.
+    /// Returns the most recently added basins.
     pub(crate) fn last(&self) -> impl Iterator<Item = BasinId> + '_ {
         self.last.iter().copied()
     }
 
-    /// Whether it is one of them.
+    /// Returns whether the set contains a basin.
     #[must_use]
     pub(crate) fn contains(&self, BasinId(id): BasinId) -> bool {
         self.ranges.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
     }
 }
 
-/// What a checkpoint keeps, in ids.
+/// Number of IDs that a checkpoint stores.
 const LAST_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
-//! Where a stream's records are in the log.
+//! The per-stream index from sequence numbers and timestamps to log positions.
 //!
-//! Of the newest segments memory has a sparse index, one *hot* entry for a window of the log. All frames of the stream between
-//! an entry and the next lie within the entry's span, so a read takes one piece of the log and picks its frames out of it. A
-//! busy stream has an entry per window; a quiet one an entry per frame. When the table of a segment is there, its entries leave
-//! memory: of what is *cold* a stream remembers in which segments it is, and how much.
+//! The newest segments have a sparse in-memory index, with one *hot* entry per window of the log. All of the stream's
+//! frames between one entry and the next lie within the entry's span, so a read fetches one range and filters it. A
+//! busy stream has one entry per window, and a quiet stream one per frame.
+//!
+//! Once a segment's table has been built, its entries are evicted from memory. For these *cold* records, a stream keeps
+//! only their range of segments and their size.
 
 use model::mutation::{Mutation, planted};
 use model::{GroupId, Position, StreamId};
@@ -13,35 +15,35 @@ use table::{FileId, Key, Place, Row};
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::stream::op::BatchOp;
 
-/// Frames of one stream that lie close together in one segment.
+/// A run of one stream's frames that are close together in one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexEntry {
-    /// The first record of the first frame.
+    /// The sequence number of the first record.
     pub first_seq_num: u64,
-    /// Its timestamp.
+    /// The timestamp of the first record.
     pub first_timestamp: u64,
-    /// The first frame.
+    /// The position of the first frame.
     pub lsn: Lsn,
-    /// Bytes of the log from there to the end of the last frame.
+    /// Bytes of log from the first frame to the end of the last.
     pub span_bytes: u32,
-    /// Bytes of the frames themselves. An entry of a checkpoint that did not have it says `span_bytes`.
+    /// Total bytes of the frames. Equal to `span_bytes` if an older checkpoint did not record it.
     pub frames_bytes: u32,
-    /// Frames. An entry of a checkpoint that did not have it says 1.
+    /// Number of frames. 1 if an older checkpoint did not record it.
     pub frames_count: u32,
-    /// When the youngest frame arrived, in seconds since the Unix epoch.
+    /// Arrival time of the newest frame, in seconds since the Unix epoch.
     pub last_arrived_s: u32,
-    /// Metered bytes of the frames' records. An entry of a checkpoint that did not have it says 0.
+    /// Metered bytes of the records. 0 if an older checkpoint did not record it.
     pub metered_bytes: u32,
 }
 
 impl IndexEntry {
-    /// The first place behind the last frame.
+    /// Returns the position just after the last frame.
     #[must_use]
     pub const fn end(&self) -> Lsn {
         self.lsn.plus(self.span_bytes as u64)
     }
 
-    /// The entry that a row of a table was made of.
+    /// Converts a table row back into an index entry.
     #[must_use]
     pub const fn of_row(row: &Row, geometry: Geometry) -> Self {
         Self {
@@ -56,7 +58,7 @@ impl IndexEntry {
         }
     }
 
-    /// The entry as a row of a table. What lies behind it begins at `next`, or it is the stream's tail.
+    /// Converts the entry into a table row. `next` is the start of the following entry, or the stream's tail.
     fn to_row(self, (group, stream): (GroupId, StreamId), next: Position, geometry: Geometry) -> Row {
         Row {
             key: Key { group, stream, first_seq_num: self.first_seq_num },
@@ -67,7 +69,7 @@ impl IndexEntry {
             span_bytes: self.span_bytes,
             frames_bytes: self.frames_bytes,
             frames_count: self.frames_count,
-            // Numbers in the log are dense.
+            // Sequence numbers in the log are contiguous.
             records_count: u32::try_from(next.seq_num - self.first_seq_num).unwrap_or(u32::MAX),
             metered_bytes: self.metered_bytes,
             arrived_s: self.last_arrived_s,
@@ -75,22 +77,23 @@ impl IndexEntry {
     }
 }
 
-/// What a stream has in segments whose entries have left memory.
+/// A summary of a stream's records in cold segments, which are indexed only in tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cold {
-    /// The first segment that may hold any of it.
+    /// The first segment that may hold such records.
     pub first: SegmentNo,
-    /// The last one.
+    /// The last segment that may hold such records.
     pub last: SegmentNo,
-    /// Metered bytes of all that was not seen to be trimmed.
+    /// Metered bytes of the records that are not known to be trimmed.
     pub metered_bytes: u64,
-    /// No frame of it arrived earlier, in seconds since the Unix epoch.
+    /// A lower bound on their arrival times, in seconds since the Unix epoch.
     pub arrived_s: u32,
 }
 
 /// The index of one stream.
 ///
-/// Invariant: numbers, places and timestamps grow from entry to entry (timestamps may stay). What is cold comes before them.
+/// Invariant: sequence numbers and LSNs increase from entry to entry, and timestamps never decrease. Cold records
+/// precede all entries.
 #[derive(Debug, Clone, Default)]
 pub struct StreamIndex {
     hot: Option<Box<Hot>>,
@@ -103,8 +106,8 @@ struct Hot {
     newest: Newest,
 }
 
-/// The frame that was added last, from the beginning of the last entry on: who follows a stream wants nothing before it. After
-/// a restart it is the first frame of that entry, which is as right and further away.
+/// The offset of the newest frame within the last entry, so that a tailing reader can skip the earlier frames. After a
+/// restart it points to the entry's first frame, which is correct but slower.
 #[derive(Debug, Clone, Copy, Default)]
 struct Newest {
     records: u32,
@@ -112,7 +115,7 @@ struct Newest {
 }
 
 impl StreamIndex {
-    /// An index with these entries; `None` when they are not in order.
+    /// Returns an index with these entries, or `None` if they are out of order.
     #[must_use]
     pub fn try_from_parts(entries: impl IntoIterator<Item = IndexEntry>, cold: Option<Cold>) -> Option<Self> {
         let entries: SmallVec<[IndexEntry; 1]> = entries.into_iter().collect();
@@ -122,25 +125,25 @@ impl StreamIndex {
         (is_sorted && has_segments).then_some(Self { hot, cold })
     }
 
-    /// The entries that are in memory.
+    /// Returns the in-memory entries.
     #[must_use]
     pub fn entries(&self) -> &[IndexEntry] {
         self.hot.as_ref().map_or(&[], |hot| &hot.entries)
     }
 
-    /// What has left memory.
+    /// Returns the summary of the cold records, if there are any.
     #[must_use]
     pub const fn cold(&self) -> Option<&Cold> {
         self.cold.as_ref()
     }
 
-    /// The first number that is in memory; everything readable below it is cold.
+    /// Returns the first sequence number that is indexed in memory. All readable records below it are cold.
     #[must_use]
     pub fn first_hot(&self, tail: u64) -> u64 {
         self.entries().first().map_or(tail, |entry| entry.first_seq_num)
     }
 
-    /// Whether the frame would need an entry of its own.
+    /// Returns whether the frame would need a new entry.
     #[must_use]
     pub fn needs_entry(&self, op: &BatchOp, lsn: Lsn, window_bytes: u32, geometry: Geometry) -> bool {
         let Some(last) = self.entries().last() else { return true };
@@ -149,7 +152,7 @@ impl StreamIndex {
         !(near && same_age && geometry.segment(last.lsn) == geometry.segment(lsn))
     }
 
-    /// Adds a frame; true when it got an entry of its own.
+    /// Adds a frame. Returns true if it got a new entry.
     pub fn push(&mut self, op: &BatchOp, lsn: Lsn, window_bytes: u32, geometry: Geometry) -> bool {
         let needs_entry = self.needs_entry(op, lsn, window_bytes, geometry);
         let hot = self.hot.get_or_insert_default();
@@ -170,7 +173,7 @@ impl StreamIndex {
             });
             return true;
         }
-        let last = hot.entries.last_mut().expect("a frame that needs no entry joins one");
+        let last = hot.entries.last_mut().expect("a frame that needs no new entry extends the last one");
         assert!(lsn >= last.end(), "frames are added in the order of the log");
         let span = lsn.0 - last.lsn.0 + u64::from(op.frame_bytes);
         last.span_bytes = u32::try_from(span).expect("a window is far below 4 GiB");
@@ -179,14 +182,14 @@ impl StreamIndex {
         if let Ok(records) = u32::try_from(op.first.seq_num - last.first_seq_num) {
             hot.newest = Newest { records, bytes: last.span_bytes - op.frame_bytes };
         }
-        // A wall clock that jumps back must not let what came before it expire early.
+        // A backward jump of the wall clock must not make earlier frames expire early.
         let before_s = planted!(last.last_arrived_s, ClockBackExpires => 0);
         last.last_arrived_s = before_s.max(op.arrived_s);
         last.metered_bytes = last.metered_bytes.saturating_add(op.metered_bytes);
         false
     }
 
-    /// Adds a frame of a segment that has a table.
+    /// Adds a frame from a segment that already has a table.
     pub fn push_cold(&mut self, op: &BatchOp, segment: SegmentNo) {
         self.add_cold(segment, u64::from(op.metered_bytes), op.arrived_s);
     }
@@ -195,11 +198,11 @@ impl StreamIndex {
         let cold = self.cold.get_or_insert(Cold { first: segment, last: segment, metered_bytes: 0, arrived_s });
         cold.last = cold.last.max(segment);
         cold.metered_bytes += metered_bytes;
-        // A clock that jumps back has younger frames before older ones.
+        // After a backward clock jump, a later frame can have an earlier arrival time.
         cold.arrived_s = cold.arrived_s.min(arrived_s);
     }
 
-    /// Lets the entries leave memory that point into `segment` or an earlier one; how many they were.
+    /// Evicts the entries that point into `segment` or an earlier segment, and returns them.
     pub fn leave(&mut self, segment: SegmentNo, geometry: Geometry) -> Left {
         let mut left = Left::new();
         let Some(hot) = &mut self.hot else { return left };
@@ -214,7 +217,7 @@ impl StreamIndex {
         left
     }
 
-    /// The entries in `segment`, as the rows of its table.
+    /// Returns the entries in `segment` as table rows.
     pub fn rows(
         &self,
         whose: (GroupId, StreamId),
@@ -229,7 +232,8 @@ impl StreamIndex {
         pairs.filter(move |(entry, _)| here(entry)).map(move |(entry, next)| entry.to_row(whose, next, geometry))
     }
 
-    /// Drops what holds nothing at or above `trim_point`. `tail` is the number behind the last record.
+    /// Removes the entries that have no record at or above `trim_point`. `tail` is the sequence number after the last
+    /// record.
     pub fn trim(&mut self, trim_point: u64, tail: u64) -> Dropped {
         let mut dropped = Dropped::default();
         if let Some(cold) = self.cold {
@@ -252,21 +256,22 @@ impl StreamIndex {
         dropped
     }
 
-    /// Metered bytes of all that entries stand for: what is readable, and what shares an entry with it.
+    /// Returns the metered bytes that the index covers. They include trimmed records that share an entry with readable
+    /// ones.
     #[must_use]
     pub fn metered_bytes(&self) -> u64 {
         let hot: u64 = self.entries().iter().map(|e| u64::from(e.metered_bytes)).sum();
         hot + self.cold.map_or(0, |cold| cold.metered_bytes)
     }
 
-    /// Something that is cold may be in this segment, too. A stream of which nothing is cold has nothing there.
+    /// Extends the range of cold segments to include `segment`. Does nothing if the stream has no cold records.
     pub fn widen_cold(&mut self, segment: SegmentNo) {
         if let Some(cold) = &mut self.cold {
             cold.last = cold.last.max(segment);
         }
     }
 
-    /// What is cold was counted again; returns how much less it is.
+    /// Lowers the cold size to a recounted value, and returns the reduction.
     pub fn recount_cold(&mut self, metered_bytes: u64) -> u64 {
         let Some(cold) = &mut self.cold else { return 0 };
         let before = cold.metered_bytes;
@@ -274,33 +279,34 @@ impl StreamIndex {
         before - cold.metered_bytes
     }
 
-    /// Nothing that is cold and not trimmed arrived earlier than this.
+    /// Sets the lower bound on the arrival times of the untrimmed cold records.
     pub const fn age_cold(&mut self, arrived_s: u32) {
         if let Some(cold) = &mut self.cold {
             cold.arrived_s = arrived_s;
         }
     }
 
-    /// When the oldest frame arrived, or one that is gone by now.
+    /// Returns the arrival time of the oldest data, which may already have been trimmed.
     #[must_use]
     pub fn arrived_s(&self) -> Option<u32> {
         let hot = || self.entries().first().map(|oldest| oldest.last_arrived_s);
         self.cold.map(|cold| cold.arrived_s).or_else(hot)
     }
 
-    /// The first number in memory not older than `cutoff_s` as far as entries can tell; `tail` when all are older.
+    /// Returns the first sequence number of the first in-memory entry with a frame newer than `cutoff_s`, or `tail` if
+    /// there is none.
     #[must_use]
     pub fn first_since(&self, cutoff_s: u32, tail: u64) -> u64 {
         self.entries().iter().find(|e| e.last_arrived_s > cutoff_s).map_or(tail, |e| e.first_seq_num)
     }
 
-    /// The position of the entry in which a record with this number would be; `None` when it is before all of them.
+    /// Returns the position of the entry that would contain `seq_num`, or `None` if it precedes all entries.
     #[must_use]
     pub fn entry_of(&self, seq_num: u64) -> Option<usize> {
         self.entries().partition_point(|e| e.first_seq_num <= seq_num).checked_sub(1)
     }
 
-    /// Where in one of its entries to begin to look for records from this number on.
+    /// Returns the LSN within `entry` at which to start scanning for `seq_num`.
     #[must_use]
     pub fn place_in(&self, entry: &IndexEntry, seq_num: u64) -> Lsn {
         if let Some(hot) = &self.hot
@@ -312,32 +318,33 @@ impl StreamIndex {
         entry.lsn
     }
 
-    /// The position of the entry from which to look for the first record with this timestamp or a later one.
+    /// Returns the position of the entry at which to start scanning for the first record with at least this timestamp.
     #[must_use]
     pub fn entry_of_timestamp(&self, timestamp: u64) -> usize {
-        // Records of the entry before may reach the timestamp as well.
+        // The previous entry may also contain records that reach the timestamp.
         let back = usize::from(!Mutation::TimestampEntryLate.is_on());
         self.entries().partition_point(|e| e.first_timestamp < timestamp).saturating_sub(back)
     }
 }
 
-/// Entries that have left memory.
+/// Index entries that were evicted from memory.
 pub type Left = SmallVec<[IndexEntry; 4]>;
 
-/// Entries that are gone.
+/// The part of an index that a trim removed.
 #[derive(Debug, Default)]
 pub struct Dropped {
-    /// They themselves, as far as they were in memory.
+    /// The removed in-memory entries.
     pub entries: SmallVec<[IndexEntry; 1]>,
-    /// Metered bytes of what they stood for.
+    /// Metered bytes of the removed records.
     pub metered_bytes: u64,
-    /// Something that was not in memory may be gone as well.
+    /// True if cold records may also have been trimmed.
     pub reaches_cold: bool,
 }
 
-/// Bytes of memory that one entry takes, with its share of the list of its segment.
+/// Bytes of memory per entry, including its element in its segment's list.
 pub const ENTRY_BYTES: usize = size_of::<IndexEntry>() + size_of::<(GroupId, StreamId)>();
-/// Frames further apart than this do not share an entry, so that expiry by entries is precise enough.
+/// Maximum gap in seconds between the arrival times of frames in one entry. It bounds the imprecision of expiry, which
+/// removes whole entries.
 pub(crate) const ENTRY_GAP_S_MAX: u32 = 30;
 
 #[cfg(test)]
@@ -392,7 +399,7 @@ mod tests {
         assert!(!index.push(&op(30, 5, 201), Lsn((2 << 20) + 9000), WINDOW, GEOMETRY));
         assert_eq!([20, 25, 29, 30, 99].map(|seq| begins(&index, 3, seq)), [0, 0, 0, 4904, 4904]);
         assert_eq!(begins(&index, 0, 30), 0, "another entry");
-        let again = StreamIndex::try_from_parts(index.entries().to_vec(), None).expect("they are in order");
+        let again = StreamIndex::try_from_parts(index.entries().to_vec(), None).expect("the entries are in order");
         assert_eq!(begins(&again, 3, 30), 0, "after a restart");
     }
 
@@ -424,7 +431,7 @@ mod tests {
     fn entries_out_of_order_are_no_index() {
         let index = index();
         let mut entries = index.entries().to_vec();
-        let again = StreamIndex::try_from_parts(entries.clone(), None).expect("they are in order");
+        let again = StreamIndex::try_from_parts(entries.clone(), None).expect("the entries are in order");
         assert_eq!(again.entries(), index.entries());
         entries.swap(0, 1);
         assert!(StreamIndex::try_from_parts(entries, None).is_none());

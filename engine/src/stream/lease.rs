@@ -1,8 +1,10 @@
-//! The lease of one stream. It has no token of its own: who holds it holds the fencing token that was set with it, and
-//! whoever sets another one ends it. So a lease is in force only while the stream's token is the one it came with.
+//! Stream leases.
 //!
-//! Entries have the duration alone. How long a lease holds is known to the leader that gave or renewed it ([`LeaseEnds`]); with
-//! another leader, and after a restart, it runs anew.
+//! A lease has no token of its own. Its holder owns the fencing token that was set with it, and setting a different
+//! token ends the lease. A lease is therefore active only while the stream has that token.
+//!
+//! Log entries record only the duration. The deadline is known only to the leader that granted or renewed the lease
+//! ([`LeaseDeadlines`]). After a leader change or a restart, the full duration starts again.
 
 use std::collections::BTreeMap;
 
@@ -13,30 +15,30 @@ use model::mutation::{Mutation, planted};
 use crate::event::LeaseInfo;
 use crate::format::codec::{Malformed, Reader, Writer};
 
-/// A lease that somebody holds.
+/// The holder and duration of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
-    /// Who.
+    /// The client that holds the lease.
     pub holder: LeaseHolder,
-    /// How long it holds from when it was given, or last renewed.
+    /// The time for which the lease lasts after it is granted or renewed.
     pub duration: LeaseDuration,
 }
 
-/// The lease of a stream that has had one. Streams that never had one have no such thing, and cost nothing for it.
+/// The lease state of a stream that has had a lease. Other streams do not allocate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// How often it was given.
+    /// Number of times that the lease has been granted.
     pub generation: u64,
-    /// Who holds it, if nobody has ended it. Its time may be over.
+    /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<Held>,
 }
 
-/// When the leases run out that a leader has given or renewed itself, on the clock of `Now::mono_us`.
+/// The deadlines of the leases that this leader has granted or renewed, on the clock of `Now::mono_us`.
 #[derive(Debug)]
 pub(crate) struct LeaseEnds {
-    /// The number of the lease, and its end.
+    /// The generation and deadline of each lease.
     ends: BTreeMap<StreamId, (u64, u64)>,
-    /// All others run anew from here: when it became the leader.
+    /// Time at which this node became the leader. All other leases are measured from it.
     since_us: u64,
 }
 
@@ -45,7 +47,7 @@ impl LeaseEnds {
         Self { ends: BTreeMap::new(), since_us }
     }
 
-    /// A lease is given, or renewed, from `now_us` on.
+    /// Records that a lease was granted or renewed at `now_us`.
     pub(crate) fn put(&mut self, id: StreamId, generation: u64, duration: LeaseDuration, now_us: u64) {
         let stands = Mutation::LeaseTimeStands.is_on() && self.ends.get(&id).is_some_and(|end| end.0 == generation);
         if !stands {
@@ -53,12 +55,12 @@ impl LeaseEnds {
         }
     }
 
-    /// The stream is gone.
+    /// Forgets the lease of a deleted stream.
     pub(crate) fn forget(&mut self, id: StreamId) {
         self.ends.remove(&id);
     }
 
-    /// Who holds a lease at `now_us`.
+    /// Returns the lease if it is active at `now_us`.
     pub(crate) fn held(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
         let held = lease.held.as_ref()?;
         let grace_us = planted!(GRACE_US, LeaseWithoutGrace => 0);
@@ -77,13 +79,13 @@ impl LeaseEnds {
 }
 
 impl Lease {
-    /// The number of the next holder.
+    /// Returns the generation of the next grant.
     #[must_use]
     pub const fn next_generation(&self) -> u64 {
         self.generation + 1
     }
 
-    /// Writes it.
+    /// Encodes the lease.
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.u64(self.generation);
         w.u8(u8::from(self.held.is_some()));
@@ -92,7 +94,7 @@ impl Lease {
         }
     }
 
-    /// Reads what [`Lease::encode`] wrote.
+    /// Decodes the output of [`Lease::encode`].
     pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let generation = r.u64()?;
         let held = match r.u8()? {
@@ -104,12 +106,12 @@ impl Lease {
     }
 }
 
-/// Writes who holds a lease and for how long.
+/// Encodes a lease's holder and duration.
 pub(crate) fn put_held(w: &mut Writer, held: &Held) {
     w.bytes(held.holder.as_str().as_bytes()).u32(held.duration.as_ms());
 }
 
-/// Reads what [`put_held`] wrote.
+/// Decodes the output of [`put_lease_grant`].
 pub(crate) fn get_held(r: &mut Reader<'_>) -> Result<Held, Malformed> {
     Ok(Held {
         holder: LeaseHolder::try_from(r.str()?).map_err(|_| Malformed)?,
@@ -121,5 +123,5 @@ fn us(duration: LeaseDuration) -> u64 {
     u64::from(duration.as_ms()) * 1000
 }
 
-/// What a lease gets on top when it runs anew: for a holder whose clock is slow, and for messages that took long.
+/// Extra time for a lease that a new leader inherits. It allows for a holder's slow clock and for message delays.
 const GRACE_US: u64 = 1_000_000;

@@ -1,4 +1,5 @@
-//! Operations: what the entries of a group do to its state. The same on the way in and at recovery.
+//! The operations that log entries apply to a group's state, and their encoding. Normal operation and recovery use the
+//! same types.
 
 use std::sync::Arc;
 
@@ -13,113 +14,114 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::stream::lease::{Held, get_held, put_held};
 use crate::stream::token_codec::{get_token, put_token};
 
-/// Records of one stream, as the frame that holds them tells.
+/// An appended batch of one stream, as described by its frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchOp {
     /// The stream.
     pub stream: StreamId,
-    /// The first record.
+    /// The position of the first record.
     pub first: Position,
-    /// The number behind the last record, with the last record's timestamp.
+    /// The sequence number after the last record, with the last record's timestamp.
     pub end: Position,
-    /// Metered size of the records.
+    /// Metered size of the records in bytes.
     pub metered_bytes: u32,
-    /// When it arrived, in seconds since the Unix epoch.
+    /// Arrival time, in seconds since the Unix epoch.
     pub arrived_s: u32,
-    /// Where in its extent the frame is.
+    /// Offset of the frame in its extent, in bytes.
     pub offset: u32,
-    /// Bytes of the frame, header included.
+    /// Size of the frame in bytes, including its header.
     pub frame_bytes: u32,
-    /// Commands among the records, with their numbers.
+    /// The command records in the batch, with their sequence numbers.
     pub commands: Vec<(u64, Command)>,
 }
 
-/// Any other change of a group's state.
+/// A change to a group's state other than an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ControlOp {
-    /// A stream is there.
+    /// Creates a stream.
     CreateStream {
-        /// Its incarnation.
+        /// The ID of the new incarnation.
         id: StreamId,
-        /// Its basin.
+        /// The stream's basin.
         basin: BasinId,
-        /// Its name.
+        /// The stream's name.
         name: StreamName,
-        /// Its configuration.
+        /// The stream's configuration.
         config: Arc<ResolvedStreamConfig>,
-        /// Its cipher.
+        /// The stream's cipher.
         cipher: Option<Cipher>,
-        /// Milliseconds since the Unix epoch.
+        /// Creation time in milliseconds since the Unix epoch.
         created_ms: u64,
         /// Idempotency key of the request.
         request_key: Option<u64>,
     },
-    /// It has another configuration.
+    /// Replaces a stream's configuration.
     ConfigureStream {
         /// The stream.
         id: StreamId,
-        /// Its configuration from now on.
+        /// The new configuration.
         config: Arc<ResolvedStreamConfig>,
     },
-    /// It is being deleted: the name stays taken, nothing else works.
+    /// Marks a stream as deleted. Its name stays taken, and other operations on it fail.
     DeleteStream {
         /// The stream.
         id: StreamId,
-        /// Milliseconds since the Unix epoch.
+        /// Deletion time in milliseconds since the Unix epoch.
         at_ms: u64,
     },
-    /// It is gone and the name is free.
+    /// Removes a deleted stream and frees its name.
     PurgeStream {
         /// The stream.
         id: StreamId,
     },
-    /// Records below this number have expired.
+    /// Trims the expired records of a stream.
     TrimStream {
         /// The stream.
         id: StreamId,
-        /// The first number to keep.
+        /// The first sequence number to keep.
         up_to: u64,
     },
-    /// All streams of the basin are gone, and none may be created in it.
+    /// Removes all streams of a basin, and prevents the creation of new ones.
     DropBasin {
         /// The basin.
         basin: BasinId,
     },
-    /// Its lease is given or renewed. Its token is the fencing token in force.
+    /// Grants or renews a lease. Its token is the stream's current fencing token.
     PutLease {
         /// The stream.
         id: StreamId,
-        /// Who holds it, and for how long.
+        /// The holder and duration.
         held: Held,
-        /// How often it was given.
+        /// Number of times that the lease has been granted.
         generation: u64,
     },
-    /// Metadata group: a basin is there, or has another configuration or state.
+    /// Metadata group: creates a basin, or changes its configuration or state.
     PutBasin {
-        /// As it is from now on.
+        /// The new state of the basin.
         info: Arc<BasinInfo>,
-        /// Idempotency key of the request that created it.
+        /// Idempotency key of the request that created the basin.
         request_key: Option<u64>,
     },
-    /// Metadata group: a basin is gone and its name is free.
+    /// Metadata group: removes a deleted basin and frees its name.
     PurgeBasin {
-        /// Its name.
+        /// The basin's name.
         name: BasinName,
     },
-    /// Metadata group: an access token is there, or is gone.
+    /// Metadata group: issues or revokes an access token.
     ChangeToken(TokenChange),
-    /// The group has other chunks in the tier. Without any it says that its leader leads.
+    /// Changes the group's list of chunks in the tier. Without any chunks, it only shows that the leader is still
+    /// active.
     ChangeChunks {
-        /// One more. It takes the place of those that are gone, if there are any.
+        /// A chunk to add. It takes the position of the removed chunks, if there are any.
         put: Option<Chunk>,
-        /// Records of entries up to this one are there now, or were trimmed.
+        /// The records of all entries up to this index are now in the tier or trimmed.
         up_to: u64,
-        /// Nobody needs these any more; at most [`MERGED`].
+        /// The chunks to remove, at most [`MERGE_CHUNKS_MAX`].
         gone: Vec<ChunkId>,
     },
-    /// A client of another node than the leader has asked for the batch before this.
+    /// Marks the preceding batch as forwarded by another node.
     Origin {
-        /// That node.
+        /// The forwarding node.
         node: ReplicaId,
         /// See [`Origin`](crate::event::Origin).
         number: u64,
@@ -127,7 +129,7 @@ pub enum ControlOp {
 }
 
 impl ControlOp {
-    /// The stream it is about, if it is about one.
+    /// Returns the stream that the operation modifies, if any.
     #[must_use]
     pub const fn stream(&self) -> Option<StreamId> {
         match self {
@@ -146,7 +148,7 @@ impl ControlOp {
         }
     }
 
-    /// Its bytes in a control frame.
+    /// Encodes the operation as the payload of a control frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::new();
@@ -196,7 +198,7 @@ impl ControlOp {
             Self::ChangeChunks { put, up_to, gone } => {
                 w.u8(12).u64(*up_to).u8(u8::from(put.is_some()));
                 put.iter().for_each(|chunk| put_chunk(&mut w, chunk));
-                w.u32(u32::try_from(gone.len()).expect("few at a time"));
+                w.u32(u32::try_from(gone.len()).expect("only a few chunks are removed at a time"));
                 for ChunkId { term, number } in gone {
                     w.u64(*term).u32(*number);
                 }
@@ -208,10 +210,11 @@ impl ControlOp {
         w.finish()
     }
 
-    /// Reads it back.
+    /// Decodes the payload of a control frame.
     ///
     /// # Errors
-    /// When the bytes are not what [`ControlOp::encode`] writes.
+    ///
+    /// If the bytes were not produced by [`ControlOp::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let op = match r.u8()? {
@@ -250,10 +253,10 @@ impl ControlOp {
     }
 }
 
-/// Chunks that are merged at once.
+/// Maximum number of chunks in one merge.
 pub const MERGED: usize = 8;
 
-/// Writes a configuration: a bit per field that is set, then all fields.
+/// Encodes a stream configuration: a bitmap of the fields that are set, followed by all fields.
 pub(crate) fn put_stream_config(w: &mut Writer, config: &StreamConfig) {
     let set = [
         config.storage_class.is_some(),
@@ -278,7 +281,7 @@ pub(crate) fn put_stream_config(w: &mut Writer, config: &StreamConfig) {
     w.u64(config.delete_on_empty_min_age_secs.unwrap_or(0));
 }
 
-/// Reads what [`put_stream_config`] wrote.
+/// Decodes the output of [`put_stream_config`].
 pub(crate) fn get_stream_config(r: &mut Reader<'_>) -> Result<StreamConfig, Malformed> {
     let bits = r.u8()?;
     let set = |bit: u8| bits & (1 << bit) != 0;
@@ -310,7 +313,7 @@ pub(crate) fn put_cipher(w: &mut Writer, cipher: Option<Cipher>) {
     });
 }
 
-/// Reads what [`put_cipher`] wrote.
+/// Decodes the output of [`put_cipher`].
 pub(crate) fn get_cipher(r: &mut Reader<'_>) -> Result<Option<Cipher>, Malformed> {
     match r.u8()? {
         0 => Ok(None),
@@ -329,8 +332,8 @@ pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
     put_stream_config(w, info.config.default_stream_config.as_ref().unwrap_or(&StreamConfig::default()));
 }
 
-/// Basins as a piece of a checkpoint has them, that no request has to be answered with again: with the entry up to which they are current, and the
-/// last id that was given.
+/// Encodes basins as the payload of a checkpoint piece, without idempotency keys. `index` is the entry up to which they
+/// are current, and `last_id` is the last allocated ID.
 pub(crate) fn basins_payload<'a>((index, last_id): (u64, u64), basins: impl Iterator<Item = &'a BasinInfo>) -> Writer {
     let (mut rows, mut count, mut last_id) = (Writer::new(), 0, last_id);
     for info in basins {
@@ -343,7 +346,7 @@ pub(crate) fn basins_payload<'a>((index, last_id): (u64, u64), basins: impl Iter
     w
 }
 
-/// Reads what [`put_basin`] wrote.
+/// Decodes the output of [`put_basin`].
 pub(crate) fn get_basin(r: &mut Reader<'_>) -> Result<BasinInfo, Malformed> {
     let id = BasinId(r.u64()?);
     let name = BasinName::try_from(r.str()?).map_err(|_| Malformed)?;

@@ -1,4 +1,4 @@
-//! A stream's row in a checkpoint (docs/format.md).
+//! The encoding of a stream's row in a checkpoint (docs/reference/formats.md).
 //!
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
@@ -25,7 +25,7 @@ pub(crate) fn put_row(w: &mut Writer, stream: &Stream) {
     put_row_with(w, stream, &stream.index);
 }
 
-/// Writes a row for another log: where the records are in this one is of no use there.
+/// Writes a row without its index, for use in another log where this log's positions are meaningless.
 pub(crate) fn put_row_to_copy(w: &mut Writer, stream: &Stream) {
     put_row_with(w, stream, &StreamIndex::default());
 }
@@ -63,18 +63,18 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     }
 }
 
-/// What entries of rows have.
+/// The version of the row layout, which determines the fields of its index entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Entries {
-    /// Their place and age.
+    /// Entries have a position and an arrival time.
     Placed,
-    /// Metered bytes as well.
+    /// Entries also have metered bytes.
     Metered,
-    /// Their frames, too; and the row has what is in tables.
+    /// Entries also have the size and count of their frames, and the row has a cold summary.
     Counted,
 }
 
-/// Reads what [`put_row`] wrote, or a row of before.
+/// Decodes a row in the current or an older layout.
 pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Malformed> {
     let (id, basin) = (StreamId(r.u64()?), BasinId(r.u64()?));
     let name = StreamName::try_from(r.str()?).map_err(|_| Malformed)?;
@@ -86,7 +86,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Ma
     let token = FencingToken::try_from(r.str()?).map_err(|_| Malformed)?;
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
-    // Checkpoints of before there were leases have the cipher here; it is never this byte.
+    // A row without a lease has the cipher here, which never equals the marker.
     let mut lease = None;
     if r.rest().first() == Some(&HAS_LEASE) {
         r.u8()?;
@@ -130,17 +130,17 @@ pub(crate) fn get_row(r: &mut Reader<'_>, entries: Entries) -> Result<Stream, Ma
     Ok(stream)
 }
 
-/// In front of a lease, in the place of the cipher.
+/// The marker byte that precedes a lease, at the position of the cipher.
 const HAS_LEASE: u8 = 0x80;
 
-/// A stream as a checkpoint gives it back.
+/// Encodes and decodes a stream's row.
 #[cfg(test)]
 pub(crate) fn row_there_and_back(stream: &Stream) -> Stream {
     let mut w = Writer::new();
     put_row(&mut w, stream);
     let bytes = w.finish();
     let mut r = Reader::new(&bytes);
-    let read = get_row(&mut r, Entries::Counted).expect("it was just written");
+    let read = get_row(&mut r, Entries::Counted).expect("the row was just encoded");
     assert!(r.is_empty());
     read
 }

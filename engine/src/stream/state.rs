@@ -1,4 +1,5 @@
-//! One stream, as its group agrees on it. Kept under 256 bytes beside its name and index, whether anybody uses it or not.
+//! The applied state of one stream. It takes less than 256 bytes, excluding the name and the index, whether or not the
+//! stream is in use.
 
 use std::sync::Arc;
 
@@ -11,61 +12,61 @@ use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
 
-/// Whether a stream is there.
+/// The lifecycle state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Life {
-    /// It is.
+    /// The stream exists.
     Active,
-    /// It is being deleted: nothing works but deleting it again.
+    /// The stream is being deleted. Every operation fails except another deletion.
     Deleting,
 }
 
-/// One stream. Changed by entries that are applied, and by nothing else, but for when somebody asked for it.
+/// One stream. Apart from `last_tailed_s`, it changes only when an entry is applied.
 ///
-/// Invariants: `trim_point <= tail.seq_num`; the index covers `trim_point..tail.seq_num`.
+/// Invariants: `trim_point <= tail.seq_num`, and the index covers `trim_point..tail.seq_num`.
 #[derive(Debug, Clone)]
 pub struct Stream {
-    /// Its incarnation.
+    /// The ID of this incarnation.
     pub id: StreamId,
-    /// Its basin.
+    /// The stream's basin.
     pub basin: BasinId,
-    /// Its name.
+    /// The stream's name.
     pub name: StreamName,
-    /// Its configuration; shared by all streams that have the same.
+    /// The configuration, which is shared by all streams that have an equal one.
     pub config: Arc<ResolvedStreamConfig>,
-    /// Milliseconds since the Unix epoch.
+    /// Creation time in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Idempotency key of the request that created it.
+    /// Idempotency key of the request that created the stream.
     pub request_key: Option<u64>,
-    /// When its deletion was asked for, in milliseconds since the Unix epoch.
+    /// Time of the deletion request in milliseconds since the Unix epoch, or 0.
     pub deleted_ms: u64,
-    /// Where its records are.
+    /// The locations of the records in the log.
     pub index: StreamIndex,
-    /// The number behind the last record, and the last one's timestamp.
+    /// The sequence number after the last record, with the last record's timestamp.
     pub tail: Position,
-    /// Records below are gone.
+    /// Records below this sequence number have been trimmed.
     pub trim_point: u64,
-    /// Fencing token; `None` is the empty one.
+    /// The fencing token. `None` is the empty token.
     pub token: Option<FencingToken>,
-    /// Entries up to this one are in it already, though its group may have to apply them: a row of a checkpoint can be newer
-    /// than what its file says of the group.
+    /// The state already includes the entries up to this index, although the group may still replay them. A checkpoint
+    /// row can be newer than the group's applied index in the same checkpoint.
     pub as_of: u64,
-    /// When it was last written, or created, in seconds since the Unix epoch.
+    /// Time of the last append, or of the creation, in seconds since the Unix epoch.
     pub written_s: u32,
-    /// The deadline it is listed under, in seconds since the Unix epoch; 0 is none.
+    /// The deadline under which the catalog lists the stream, in seconds since the Unix epoch, or 0 for none.
     pub deadline_s: u32,
-    /// When somebody who reads on and on asked last, in seconds of the shard's running clock; 0 is never.
+    /// Time of the last request from a read session, in seconds on the shard's monotonic clock, or 0 for never.
     pub attended_s: u32,
-    /// Its lease, if it ever had one.
+    /// The lease state, if the stream has ever had a lease.
     pub lease: Option<Box<Lease>>,
-    /// Its cipher.
+    /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
-    /// Whether it is there.
+    /// The lifecycle state.
     pub life: Life,
 }
 
 impl Stream {
-    /// A new stream.
+    /// Returns a new, empty stream.
     #[must_use]
     pub fn new(
         id: StreamId,
@@ -96,7 +97,7 @@ impl Stream {
         }
     }
 
-    /// As listings show it.
+    /// Returns the description used in listings.
     #[must_use]
     pub fn info(&self) -> StreamInfo {
         StreamInfo {
@@ -108,16 +109,17 @@ impl Stream {
         }
     }
 
-    /// Whether no record is left.
+    /// Returns whether the stream has no readable records.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.trim_point == self.tail.seq_num
     }
 
-    /// Makes a committed batch visible; returns the new trim point if commands moved it. The caller trims the index.
+    /// Applies a committed batch. Returns the new trim point if a command moved it, in which case the caller must trim
+    /// the index.
     pub fn commit(&mut self, op: &BatchOp) -> Option<u64> {
-        assert_eq!(op.first.seq_num, self.tail.seq_num, "numbers are dense");
-        assert!(op.end.timestamp >= self.tail.timestamp, "timestamps never fall");
+        assert_eq!(op.first.seq_num, self.tail.seq_num, "sequence numbers are contiguous");
+        assert!(op.end.timestamp >= self.tail.timestamp, "timestamps never decrease");
         self.tail = op.end;
         self.written_s = self.written_s.max(op.arrived_s);
         let before = self.trim_point;
@@ -140,7 +142,8 @@ impl Stream {
         (self.trim_point > before).then_some(self.trim_point)
     }
 
-    /// When something is to be done about it without being asked, in seconds since the Unix epoch; 0 is never.
+    /// Returns the time of the next background action (expiry, deletion or purge) in seconds since the Unix epoch, or 0
+    /// for none.
     #[must_use]
     pub fn next_deadline_s(&self) -> u32 {
         match self.life {
@@ -153,7 +156,7 @@ impl Stream {
         }
     }
 
-    /// When the oldest records expire.
+    /// Returns the time at which the oldest records expire, or 0 for never.
     fn expiry_s(&self) -> u32 {
         let (Some(age_secs), Some(oldest_s)) = (self.config.retention_age_secs, self.index.arrived_s()) else {
             return 0;
@@ -161,7 +164,7 @@ impl Stream {
         u32::try_from(u64::from(oldest_s).saturating_add(age_secs).saturating_add(1)).unwrap_or(0)
     }
 
-    /// When the stream is deleted for being empty, if it stays so, under this configuration; 0 is never.
+    /// Returns the time at which the stream is deleted under `config` if it stays empty, or 0 for never.
     pub(crate) fn empty_deadline_s(&self, config: &ResolvedStreamConfig) -> u32 {
         let min_age_secs = config.delete_on_empty_min_age_secs;
         if min_age_secs == 0 || !self.is_empty() {
@@ -171,7 +174,8 @@ impl Stream {
         u32::try_from(u64::from(since_s).saturating_add(min_age_secs)).unwrap_or(0)
     }
 
-    /// What arrived at this second or before has expired at `now_s`, under this configuration; `None` when nothing can have.
+    /// Returns the latest arrival second that has expired at `now_s` under `config`, or `None` if nothing can have
+    /// expired.
     #[must_use]
     pub fn expiry_cutoff_s(config: &ResolvedStreamConfig, now_s: u32) -> Option<u32> {
         let cutoff = u64::from(now_s).checked_sub(config.retention_age_secs?)?;
@@ -180,14 +184,15 @@ impl Stream {
         Some(u32::try_from(cutoff).unwrap_or(u32::MAX).saturating_sub(early))
     }
 
-    /// The number below which records have expired at `now_s`, under this configuration, unless some of what has left memory is
-    /// younger.
+    /// Returns the sequence number below which records have expired at `now_s` under `config`. It considers only
+    /// in-memory entries, so the caller must check that no cold record is newer.
     #[must_use]
     pub fn expired_up_to(&self, config: &ResolvedStreamConfig, now_s: u32) -> u64 {
         Self::expiry_cutoff_s(config, now_s).map_or(0, |cutoff_s| self.index.first_since(cutoff_s, self.tail.seq_num))
     }
 
-    /// About how many metered bytes a trim takes of what has left memory: at least one if there is any.
+    /// Estimates the metered bytes of the cold records that a trim from `from` to `to` removes. The result is at least
+    /// 1 if it removes any.
     #[must_use]
     pub fn cold_bytes_below(&self, from: u64, to: u64) -> u64 {
         let Some(cold) = self.index.cold() else { return 0 };
@@ -197,31 +202,32 @@ impl Stream {
         u64::try_from(part).unwrap_or(u64::MAX).max(u64::from(taken > 0))
     }
 
-    /// Proves what must hold of it. For tests and the simulator.
+    /// Checks the invariants, for tests and the simulator.
     ///
     /// # Panics
-    /// When something does not hold.
+    ///
+    /// If an invariant is violated.
     pub(crate) fn check(&self) {
-        assert!(self.trim_point <= self.tail.seq_num, "only what was written is trimmed");
-        assert!(self.token.as_ref().is_none_or(|token| !token.as_str().is_empty()), "the empty token is none");
-        assert_eq!(self.life == Life::Active, self.deleted_ms == 0, "what is being deleted says since when");
+        assert!(self.trim_point <= self.tail.seq_num, "the trim point does not exceed the tail");
+        assert!(self.token.as_ref().is_none_or(|token| !token.as_str().is_empty()), "the empty token is stored as None");
+        assert_eq!(self.life == Life::Active, self.deleted_ms == 0, "exactly the deleted streams have a deletion time");
         match (self.index.cold(), self.index.entries().first()) {
-            (Some(cold), _) => assert!(cold.first <= cold.last, "what has left memory is somewhere"),
+            (Some(cold), _) => assert!(cold.first <= cold.last, "the range of cold segments is not empty"),
             (None, Some(first)) => {
-                assert!(first.first_seq_num <= self.trim_point, "the index begins no later than the records")
+                assert!(first.first_seq_num <= self.trim_point, "the index starts at or before the trim point")
             }
-            (None, None) => assert!(self.is_empty(), "records are in the index"),
+            (None, None) => assert!(self.is_empty(), "a stream with records has an index"),
         }
     }
 }
 
-/// Whole seconds of a time in milliseconds; the end of the century's end for times beyond.
+/// Converts milliseconds to whole seconds, saturating at `u32::MAX` (the year 2106).
 #[must_use]
 pub fn seconds(ms: u64) -> u32 {
     u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
-/// How long the name of a deleted stream stays taken, so that its deletion can be seen.
+/// Seconds for which a deleted stream's name stays taken, so that clients can observe the deletion.
 const PURGE_DELAY_S: u32 = 1;
 
-const _: () = assert!(size_of::<Stream>() <= 216, "a stream costs less than 256 bytes beside its name");
+const _: () = assert!(size_of::<Stream>() <= 216, "a stream takes less than 256 bytes, excluding its name");

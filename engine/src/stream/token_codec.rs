@@ -1,4 +1,4 @@
-//! An access token's bytes in control frames and checkpoints (docs/format.md).
+//! The encoding of access tokens in control frames and checkpoints (docs/reference/formats.md).
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     }
 }
 
-/// Reads what [`put_token`] wrote.
+/// Decodes the output of [`put_token`].
 pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let id = TokenId::try_from(r.str()?).map_err(|_| Malformed)?;
     let secret = SecretHash(r.take(32)?.try_into().map_err(|_| Malformed)?);

@@ -1,9 +1,13 @@
-//! Mail without what the other end knows already. Around a lone record stand 158 bytes of numbers, and few of them are other than in the message
-//! before. Records go as they are, and so do all checksums: what comes out is what went in, byte for byte.
+//! Delta encoding of peer messages.
+//!
+//! A lone record is surrounded by 158 bytes of header fields, few of which differ from the previous message. Only the
+//! changed bytes are sent. Records and checksums are not altered, so decoding reproduces the message exactly.
 //!
 //! ```text
-//! message  head_bytes u16 | changes from the last head of that length | for each frame: changes from the last header, payload
-//! changes  for each 64 bytes: a bit for each word of 8 that has changed; for each of those: a bit for each byte that has, and those bytes
+//! message  head_bytes u16 | delta from the last head of that length
+//!          | for each frame: delta from the last frame header, payload
+//! delta    for each 64 bytes: a bitmap of the changed 8-byte words;
+//!          for each changed word: a bitmap of the changed bytes, then those bytes
 //! ```
 
 use std::borrow::Cow;
@@ -13,12 +17,13 @@ use bytes::Bytes;
 use crate::format::codec::{Malformed, Reader};
 use crate::format::frame::FRAME_HEADER_BYTES;
 
-/// What one end of a connection remembers.
+/// The delta state of one end of a connection.
 ///
-/// Invariant: both ends have the same, since all that one shortens the other restores, in order.
+/// Invariant: both ends have the same state, because the receiver decodes every message that the sender encodes, in
+/// order.
 #[derive(Debug)]
 pub struct Terse {
-    /// By their length, which tells kinds of messages apart well enough.
+    /// The last head of each length. The length is a good enough proxy for the message type.
     heads: [Vec<u8>; HEADS_COUNT],
     header: [u8; FRAME_HEADER_BYTES],
 }
@@ -30,7 +35,8 @@ impl Default for Terse {
 }
 
 impl Terse {
-    /// The short form of a message, which then has to be sent. `None` when its payload is no frames, or is not worth a copy.
+    /// Encodes a message, which the caller must then send. Returns `None` if the payload does not consist of frames, or
+    /// is too large to be worth copying.
     #[must_use]
     pub fn shorten(&mut self, head: &[u8], payload: &[Bytes]) -> Option<Vec<u8>> {
         let head_bytes = u16::try_from(head.len()).ok().filter(|bytes| *bytes <= HEAD_BYTES_MAX)?;
@@ -50,10 +56,11 @@ impl Terse {
         Some(out)
     }
 
-    /// The message as it was, head and payload in one.
+    /// Decodes a message, and returns its head and payload concatenated.
     ///
     /// # Errors
-    /// When these bytes are no short form. The connection is of no use then.
+    ///
+    /// If the bytes are not a valid encoding. The connection is then unusable.
     pub fn restore(&mut self, short: &[u8]) -> Result<Vec<u8>, Malformed> {
         let mut from = Reader::new(short);
         let head_bytes = Some(from.u16()?).filter(|bytes| *bytes <= HEAD_BYTES_MAX).ok_or(Malformed)?;
@@ -78,7 +85,7 @@ impl Terse {
     }
 }
 
-/// Header and payload of each. Whoever gets them proves them.
+/// Splits `bytes` into frame headers and payloads. The receiver verifies the checksums.
 fn frames(mut bytes: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
@@ -92,7 +99,7 @@ fn payload_bytes(header: &[u8]) -> Option<usize> {
     Some(u32::from_le_bytes(*header.get(4..)?.first_chunk()?) as usize)
 }
 
-/// Makes `known` the same as `next`, and writes down how.
+/// Writes the delta from `previous` to `next`, and updates `previous`.
 fn put_changes(known: &mut [u8], next: &[u8], out: &mut Vec<u8>) {
     for (known, next) in known.chunks(64).zip(next.chunks(64)) {
         let words = known.chunks(8).zip(next.chunks(8));
@@ -117,7 +124,7 @@ fn take_changes<'a>(known: &'a mut [u8], from: &mut Reader<'_>) -> Result<&'a [u
     Ok(known)
 }
 
-/// A bit for each of up to eight pairs that differ, from the lowest on.
+/// Returns a bitmap of the differing pairs among at most eight, starting with the lowest bit.
 fn bits<T: PartialEq>(pairs: impl Iterator<Item = (T, T)>) -> u8 {
     pairs.enumerate().map(|(at, (known, next))| u8::from(known != next) << at).sum()
 }
@@ -126,12 +133,14 @@ fn marked<T>(all: impl Iterator<Item = T>, bits: u8) -> impl Iterator<Item = T> 
     all.enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, one)| one)
 }
 
-/// A prime, since lengths grow in steps. Like the two bounds below it is part of the protocol.
+/// Number of head slots. It is prime because head lengths grow in regular steps. This and the next two limits are part
+/// of the protocol.
 const HEADS_COUNT: usize = 31;
-/// The beats of all groups have half of it. Larger heads go as they are, and so do larger messages.
+/// Maximum head size, about twice that of the batched heartbeats of all groups. Larger heads, and messages above
+/// `BYTES_MAX`, are sent without delta encoding.
 const HEAD_BYTES_MAX: u16 = 4 << 10;
 const BYTES_MAX: usize = 2 << 20;
-/// Where the first frame has a larger payload there is less than a hundredth to gain.
+/// If the first frame's payload is larger than this, delta encoding saves less than 1 %.
 const SMALL_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]

@@ -1,31 +1,38 @@
-//! A replica that has lost a part of its log to damage, and makes amends.
+//! Rejoin after log corruption or other loss of persistent state.
 //!
-//! It may have voted for somebody, and an entry may be committed since it was on this disk, too. It knows neither any more. So whoever leads now
-//! must not go on counting on what it has said, and it must vote for nobody who could lack such an entry.
+//! The replica may have cast votes, and may have been part of the quorum that committed an entry, but it remembers
+//! neither. The current leader must stop relying on its acknowledgements, and it must not vote for a candidate that
+//! could be missing such an entry.
 //!
-//! It asks the others for their terms, and hears nothing else until a quorum has answered. Every leader whom its forgotten votes may have
-//! elected had a quorum as well, so one of his voters is among those who answer: no such leader has a later term. Then it goes on in a term behind
-//! all of them. That deposes whoever leads; the next leader is elected without this replica, so he has all that was committed, and begins with no notion of
-//! what is here. From then on it is as one that has taken the place of another ([`Replica::is_mute`]).
+//! The replica requests the current term from the other voters, and ignores other messages until a quorum has
+//! responded. Any leader that its lost votes helped to elect also had a quorum, so one of that leader's voters is among
+//! the responders. No such leader therefore has a higher term than the highest response.
+//!
+//! The replica then moves to a term above all responses, which deposes the current leader. The next leader is elected
+//! without this replica, so it has all committed entries and starts with no `matchIndex` for this replica. From then
+//! on, the replica behaves like the replacement of a lost node ([`Replica::is_non_voting`]). See ADR 0022.
 
 use std::collections::BTreeMap;
 
 use super::{Replica, ReplicaId, Restored, Voters};
 use crate::message::{Message, MessageKind};
 
-/// The terms of the others, as far as they have answered.
+/// The state of a rejoin: the terms that other voters have reported so far.
 #[derive(Debug, Default)]
 pub(super) struct Amends {
-    /// When it began: what was asked before that is none of its questions.
+    /// Start time of this attempt in microseconds. It serves as the request ID, so responses to earlier attempts are
+    /// ignored.
     since_us: u64,
     terms: BTreeMap<ReplicaId, u64>,
 }
 
 impl Replica {
-    /// This replica behind what was copied. What it has made amends for it need not make amends for again, and a say that it had it keeps.
+    /// Returns the replica that succeeds this one after a snapshot install. It keeps its voting status, and does not
+    /// repeat a completed rejoin.
     ///
     /// # Panics
-    /// As [`Replica::new`].
+    ///
+    /// See [`Replica::new`].
     #[must_use]
     pub fn behind_copy(&self, voters: &Voters, restored: Restored) -> Self {
         let mut behind = Self::new(voters, restored);
@@ -35,7 +42,7 @@ impl Replica {
         behind
     }
 
-    /// Asks the others for their terms, if it has to know them.
+    /// Sends RequestTerm to the other voters if a rejoin is in progress.
     pub(super) fn ask_for_terms(&mut self, now_us: u64) {
         let Some(amends) = &mut self.amends else { return };
         if amends.since_us == 0 {
@@ -48,7 +55,7 @@ impl Replica {
         self.sends.extend(others.map(|id| (ReplicaId(*id), question.clone())));
     }
 
-    /// Tells a replica that makes amends the term of this one, which must not have forgotten any itself.
+    /// Responds to RequestTerm. A non-voting replica does not respond, because it may have lost a term itself.
     pub(super) fn tell_term(&mut self, to: ReplicaId, question: &Message) {
         if !self.is_mute {
             let term = Message { hint: question.hint, ..Message::new(MessageKind::Term, self.node.raft.term.max(1)) };
@@ -56,7 +63,7 @@ impl Replica {
         }
     }
 
-    /// Another replica has told its term.
+    /// Records a peer's term, and completes the rejoin once a quorum has responded.
     pub(super) fn hear_term(&mut self, from: ReplicaId, told: &Message) {
         let voters = &self.node.store().members().voters;
         let Some(amends) = self.amends.as_mut().filter(|amends| amends.since_us == told.hint) else { return };
@@ -72,6 +79,7 @@ impl Replica {
     }
 }
 
-/// A forgotten vote may still be on its way to somebody who stands for election, in a term that only he knows. He had to be promised a
-/// quorum for each term before that, which took him a moment: so many are days.
+/// Number of terms that a rejoining replica skips. A lost vote may still be in flight to a candidate, in a term that
+/// only that candidate knows. The candidate needed a pre-vote quorum for each earlier term, so reaching this many terms
+/// would take days.
 const TERMS_ON_THEIR_WAY: u64 = 1 << 20;

@@ -1,13 +1,13 @@
 //! Validation of the commit index in heartbeats, and detection of lost state.
 //!
 //! A heartbeat has no consistency check in Raft. The leader sends a commit index that the follower has acknowledged,
-//! and the follower trusts it. A follower that was started from an old backup no longer has what it acknowledged: its
-//! log is shorter, or holds entries of a deposed leader at those indexes.
+//! and the follower trusts it. A follower that was started from an old backup no longer has the entries that it
+//! acknowledged: its log is shorter, or holds entries of a deposed leader at those indexes.
 //!
 //! The leader therefore adds the term of the entry at the commit index. A follower without that entry has lost state,
-//! and rejoins as it does after log corruption. The leader omits the term for a follower that it has asked to install a
-//! snapshot, because that follower discards its log on purpose. Version 0.2.0 always omits it. Without the term, the
-//! follower commits only if its log is known to match the leader's. See ADR 0036.
+//! and rejoins as it does after log corruption. The leader omits the term for a follower to which it has sent
+//! SnapshotNeeded, because that follower discards its log on purpose. Version 0.2.0 always omits it. Without the term,
+//! the follower commits only if its log is known to match the leader's. See ADR 0036.
 
 use model::mutation::planted;
 
@@ -16,10 +16,10 @@ use super::{Replica, ReplicaId};
 use crate::message::Message;
 
 impl Replica {
-    /// Returns whether a leader has proved, since this process started, that this replica lost acknowledged entries.
+    /// Returns whether a heartbeat has shown, since this process started, that this replica lost acknowledged entries.
     ///
     /// The replica stops voting until it has caught up, but it cannot make that durable, and the node's other replicas
-    /// are suspect too. The caller must restart the node with [`crate::Voters::has_lost`].
+    /// are suspect too. The caller must restart the node with [`crate::ReplicaConfig::has_lost_state`].
     #[must_use]
     pub const fn has_detected_lost_state(&self) -> bool {
         self.has_detected_lost_state
@@ -33,7 +33,7 @@ impl Replica {
         self.node.raft.raft_log.term(commit).unwrap_or(0)
     }
 
-    /// Returns the index that this follower may commit on a heartbeat, or `None` if the heartbeat proves lost state.
+    /// Returns the index that this follower may commit on a heartbeat, or `None` if the heartbeat reveals lost state.
     pub(super) fn checked_commit(&self, heartbeat: &Message) -> Option<u64> {
         let log = &self.node.raft.raft_log;
         let clamped = heartbeat.commit.min(log.last_index());
@@ -48,7 +48,7 @@ impl Replica {
         }
     }
 
-    /// Stops voting and starts to rejoin, after a heartbeat of `leader_term` has proved lost state.
+    /// Stops voting and starts to rejoin, after a heartbeat of `leader_term` has revealed lost state.
     pub(super) fn rejoin_after_lost_state(&mut self, leader_term: u64) {
         self.has_detected_lost_state = true;
         self.is_mute = true;

@@ -3,14 +3,14 @@
 use super::Replica;
 
 impl Replica {
-    /// Keeps all entries after `index` beyond the limit of [`super::Voters::entries_kept`], for a follower that
-    /// installs a snapshot at that index. `None` restores the limit. The caller bounds the memory that this takes.
+    /// Retains all entries after `index`, even beyond [`super::ReplicaConfig::retained_entries_max`], for a follower
+    /// that installs a snapshot at that index. `None` restores the limit. The caller bounds the memory that this takes.
     pub const fn retain_after(&mut self, index: Option<u64>) {
         self.retained_after = index;
     }
 
-    /// Returns how many entries up to `index` to keep: those that some replica lacks, a few more for a replica that
-    /// loses the end of its log, and all that [`Replica::retain_after`] covers.
+    /// Returns how many entries up to `index` to retain: the entries that some replica is missing, a few more for a
+    /// replica that loses the end of its log, and all that [`Replica::retain_after`] covers.
     #[must_use]
     pub fn kept_count(&self, index: u64) -> usize {
         let count_after = |first: u64| usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX);

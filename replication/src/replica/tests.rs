@@ -9,19 +9,19 @@ fn descriptor(frames_crc: u32) -> Descriptor {
 fn persist(replica: &mut Replica) -> Persist {
     match replica.poll() {
         Some(Output::Persist(persist)) => persist,
-        other => panic!("{other:?} is nothing to persist"),
+        other => panic!("expected Persist, got {other:?}"),
     }
 }
 
-/// Persists all that is wanted, and returns how far the log is committed then.
+/// Executes all outputs and returns the resulting commit index.
 fn settle(replica: &mut Replica) -> u64 {
     while let Some(output) = replica.poll() {
         match output {
             Output::Persist(persist) => replica.persisted(persist.number),
             Output::Committed(index) => replica.applied(index),
-            Output::Send(to, message) => panic!("{message:?} for {to:?}, who is not there"),
-            Output::Confirmed(number) => panic!("nobody asked {number}"),
-            Output::Lacks(leader) => panic!("{leader:?} does not lead it"),
+            Output::Send(to, message) => panic!("unexpected message {message:?} to {to:?}"),
+            Output::Confirmed(number) => panic!("unexpected ReadIndex confirmation {number}"),
+            Output::Lacks(leader) => panic!("unexpected SnapshotNeeded from {leader:?}"),
         }
     }
     replica.committed
@@ -32,11 +32,11 @@ fn nothing_is_committed_before_it_is_durable() {
     let mut replica = Replica::sole(Restored::default());
     replica.stand();
     assert!(replica.is_leader());
-    assert_eq!(settle(&mut replica), 1, "the empty entry of the term");
-    replica.propose(descriptor(1)).expect("leads");
+    assert_eq!(settle(&mut replica), 1, "the no-op entry of the term is committed");
+    replica.propose(descriptor(1)).expect("the replica is the leader");
     let first = persist(&mut replica);
     assert_eq!(first.entries, [EntryHead { term: 1, index: 2, descriptor: Some(descriptor(1)) }]);
-    replica.propose(descriptor(2)).expect("leads");
+    replica.propose(descriptor(2)).expect("the replica is the leader");
     let second = persist(&mut replica);
     assert_eq!(replica.poll(), None, "two are in flight, none durable");
     replica.persisted(first.number);
@@ -49,18 +49,18 @@ fn nothing_is_committed_before_it_is_durable() {
 fn a_restored_replica_goes_on_in_a_later_term() {
     let mut replica = Replica::sole(Restored::default());
     replica.stand();
-    replica.propose(descriptor(1)).expect("leads");
+    replica.propose(descriptor(1)).expect("the replica is the leader");
     let applied_index = settle(&mut replica);
     let hard_state = replica.hard_state();
     let restored = Restored { hard_state, applied_index, applied_term: hard_state.term, ..Restored::default() };
     let mut again = Replica::sole(restored);
     again.stand();
-    again.propose(descriptor(2)).expect("leads");
-    assert_eq!(settle(&mut again), applied_index + 2, "the empty entry of the new term lies between");
+    again.propose(descriptor(2)).expect("the replica is the leader");
+    assert_eq!(settle(&mut again), applied_index + 2, "the no-op entry of the new term precedes the proposal");
     assert!(again.hard_state().term > hard_state.term);
 }
 
-/// A log with entries 4 and 5, of which only what is before them was applied.
+/// Returns a log that is applied up to entry 3 and also holds entries 4 and 5.
 fn with_a_suffix(commit: u64) -> Restored {
     let entry = |index: u32| EntryHead { term: 2, index: index.into(), descriptor: Some(descriptor(index)) };
     let hard_state = HardState { term: 2, vote: SOLE.0, commit };
@@ -70,7 +70,7 @@ fn with_a_suffix(commit: u64) -> Restored {
 #[test]
 fn the_only_voter_commits_what_it_finds_once_that_is_durable() {
     let mut replica = Replica::sole(with_a_suffix(3));
-    assert_eq!(replica.poll(), None, "nothing is committed by being found");
+    assert_eq!(replica.poll(), None, "recovery alone commits nothing");
     replica.restored_durable();
     assert_eq!(settle(&mut replica), 5);
     replica.stand();
@@ -85,6 +85,6 @@ fn one_of_several_voters_commits_no_more_than_it_was_told() {
         replica.restored_durable();
         assert_eq!(settle(&mut replica), told);
         replica.stand();
-        assert!(!replica.is_leader(), "others have a vote");
+        assert!(!replica.is_leader(), "winning needs the votes of other replicas");
     }
 }

@@ -1,4 +1,4 @@
-//! Who is let in, and what they may do, without a server around it.
+//! Unit tests of authentication and authorization.
 
 use bytes::Bytes;
 use http::HeaderValue;
@@ -45,7 +45,7 @@ fn a_server_that_requires_tokens_lets_in_only_those_it_knows() {
     assert_eq!(
         code(gate.access(&headers("Bearer other"), &shown)),
         Some(Code::Authn),
-        "another on the same connection"
+        "a different token on the same connection"
     );
 }
 
@@ -80,7 +80,7 @@ fn a_token_that_has_ended_is_refused_wherever_it_is_held() {
     assert_eq!(code(checked(held)), Some(Code::Authn));
 }
 
-/// A batch with a record of each of these kinds.
+/// Builds a batch with one record of each kind.
 fn batch(kinds: &[&str]) -> Batch {
     let mut out = Vec::new();
     let mut records = Vec::new();
@@ -131,7 +131,7 @@ fn the_prefix_is_put_in_front_and_taken_off_again() {
     assert_eq!(access.stream_in(name("a")), Ok(name("app/a")));
     assert_eq!(access.stream_out(name("app/a")), Some(name("a")));
     assert_eq!((access.stream_out(name("app/")), access.stream_out(name("other"))), (None, None));
-    assert!(access.stream_in(name(&"x".repeat(509))).is_err(), "the whole name has its limit");
+    assert!(access.stream_in(name(&"x".repeat(509))).is_err(), "the length limit applies to the full name");
     let mut error = ApiError::new(Code::StreamNotFound, "stream `app/a` in basin `b` not found");
     access.error_out(&mut error);
     assert!(error.body_json().contains("stream `a` in basin"), "{error}");

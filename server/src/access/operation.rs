@@ -1,16 +1,17 @@
-//! Which operation each route and method is. Every route of `/v1` is in this one table.
+//! Maps each route and method to the token operation that it requires. This one table covers every `/v1` route.
 
 use http::Method;
 use model::Operation;
 
 use crate::route::Route;
 
-/// The operations of which one is needed. Only an append may be more than one: which, its records decide.
+/// Returns the operations that authorize a request; the token needs at least one of them. For an append, the records
+/// determine which ones are required.
 #[must_use]
 pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operation] {
     use Operation::*;
     match (route, method) {
-        // These need a token only where the settings say so.
+        // These routes require a token only if the settings demand it.
         (
             Route::About
             | Route::Health
@@ -24,7 +25,7 @@ pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operat
         (Route::Basins, &Method::GET) => &[ListBasins],
         (Route::Basins, _) => &[CreateBasin],
         (Route::Basin(_), &Method::GET) => &[GetBasinConfig],
-        // Which of the two it will be is known only when it is done, so it needs both: see `also`.
+        // A PUT may create or reconfigure, which is not known in advance, so it needs both. See `additional_operation`.
         (Route::Basin(_), &Method::PUT) => &[CreateBasin],
         (Route::Basin(_), &Method::PATCH) => &[ReconfigureBasin],
         (Route::Basin(_), _) => &[DeleteBasin],
@@ -51,7 +52,8 @@ pub(crate) fn operations(route: &Route<'_>, method: &Method) -> &'static [Operat
     }
 }
 
-/// What an ensure (PUT) needs beside the creation: it may change the configuration of what exists.
+/// Returns the operation that an ensure (PUT) needs in addition to creation, because it may reconfigure an existing
+/// resource.
 #[must_use]
 pub(crate) fn also(route: &Route<'_>, method: &Method) -> Option<Operation> {
     match (route, method) {
@@ -61,7 +63,8 @@ pub(crate) fn also(route: &Route<'_>, method: &Method) -> Option<Operation> {
     }
 }
 
-/// The operation that a request is metered as: of an append, that; of an ensure, the creation that it may be.
+/// Returns the operation under which a request is metered. Any append counts as `Append`, and an ensure counts as a
+/// creation.
 #[must_use]
 pub(crate) fn metered(route: &Route<'_>, method: &Method) -> Operation {
     operations(route, method)[0]

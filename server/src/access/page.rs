@@ -1,21 +1,22 @@
-//! Listings show what is in the scope of the token that asks, and nothing else.
+//! Restricts listings to the resources in the scope of the client's token.
 
 use api::query::ListQuery;
 use model::NamePrefix;
 use model::token::ResourceSet;
 
-/// What of a page may be shown.
+/// The part of a listing that a token may see.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Shown {
-    /// Nothing.
+    /// No resources.
     Nothing,
-    /// This page.
+    /// The result of this query.
     Page(ListQuery),
-    /// At most the one with exactly this name.
+    /// At most the resource with exactly this name.
     One(NamePrefix),
 }
 
-/// The part of `page` that lies in `set`. Pages of a prefix are pages again, so `has_more` needs no second look.
+/// Intersects `page` with `set`. A query narrowed to a prefix is still an ordinary query, so `has_more` needs no extra
+/// lookup.
 #[must_use]
 pub(crate) fn narrow(set: Option<&ResourceSet>, page: ListQuery, of: impl Fn(&str) -> NamePrefix) -> Shown {
     match set {

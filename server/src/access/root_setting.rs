@@ -1,4 +1,4 @@
-//! The root token as a setting: checked where it is read, and never shown.
+//! The root token setting. It is validated on load and never printed.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,45 +6,46 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-/// A root token, or none. An empty one is given all the same: whoever has a variable without a value, or a secret that was
-/// not mounted, does not wish for a server without any.
+/// An optional root token. An empty value counts as set, and is rejected: an empty variable or an unmounted secret must
+/// not start a server without authentication.
 #[derive(Clone, Default, Deserialize)]
 #[serde(from = "String")]
 pub(crate) struct RootToken(Option<String>);
 
 impl RootToken {
-    /// None.
+    /// Returns the unset value.
     #[must_use]
     pub(crate) const fn none() -> Self {
         Self(None)
     }
 
-    /// Its text.
+    /// Returns the token text.
     #[must_use]
     pub(crate) fn get(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
-    /// Whether there is one.
+    /// Returns true if the token is set.
     #[must_use]
     pub(crate) const fn is_some(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Takes it from a file, if one is named, and refuses what is none.
+    /// Loads the token from `file`, if one is configured, and validates the token.
     ///
     /// # Errors
-    /// When the file cannot be read, there is one already, or it is none. The text is for the operator, without the token.
+    /// Fails if the file cannot be read, both settings are present, or the token is invalid. The message never contains
+    /// the token.
     pub(crate) fn read(&mut self, file: &RootTokenFile) -> Result<(), String> {
         if let Some(file) = &file.0 {
             if self.is_some() {
-                return Err("there are both a root-token and a root-token-file: leave one of them out".to_owned());
+                return Err("both root-token and root-token-file are set; remove one of them".to_owned());
             }
             if file.as_os_str().is_empty() {
                 return Err(is_empty("root-token-file"));
             }
             let text = std::fs::read_to_string(file)
-                .map_err(|e| format!("cannot read the root token in {}: {e}", file.display()))?;
+                .map_err(|e| format!("cannot read the root token from {}: {e}", file.display()))?;
             let text = text.trim();
             if text.is_empty() {
                 return Err(is_empty(&format!("root token in {}", file.display())));
@@ -65,7 +66,8 @@ impl RootToken {
     }
 }
 
-/// Takes any text: an error of the flags or of the file would show it. [`RootToken::read`] looks at it.
+/// Accepts any text, because a parse error from the flags or the configuration file would print the token.
+/// [`RootToken::read`] validates it.
 impl FromStr for RootToken {
     type Err = std::convert::Infallible;
 
@@ -80,19 +82,19 @@ impl From<String> for RootToken {
     }
 }
 
-/// The file that a root token is in, or none. An empty name is given all the same.
+/// The optional path of the root token file. An empty path counts as set.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(from = "String")]
 pub(crate) struct RootTokenFile(Option<PathBuf>);
 
 impl RootTokenFile {
-    /// None.
+    /// Returns the unset value.
     #[must_use]
     pub(crate) const fn none() -> Self {
         Self(None)
     }
 
-    /// Its path.
+    /// Returns the path.
     #[must_use]
     pub(crate) fn get(&self) -> Option<&Path> {
         self.0.as_deref()
@@ -115,8 +117,8 @@ impl From<String> for RootTokenFile {
 
 fn is_empty(what: &str) -> String {
     format!(
-        "the {what} is given but empty, so anybody could have meant anything by it: give a root token of 16 to 512 \
-         visible ASCII characters, or leave the setting out"
+        "the {what} is set but empty; provide a root token of 16 to 512 visible ASCII characters, or remove the \
+         setting"
     )
 }
 
@@ -126,5 +128,5 @@ impl fmt::Debug for RootToken {
     }
 }
 
-/// Shortest and longest root token.
+/// Permitted length of a root token, in bytes.
 const ROOT_TOKEN_BYTES: std::ops::RangeInclusive<usize> = 16..=512;

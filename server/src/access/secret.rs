@@ -1,4 +1,4 @@
-//! Secrets of access tokens: made here, shown once, and known by their hash from then on.
+//! Access token secrets. A secret is returned to the client once; only its hash is stored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -6,41 +6,41 @@ use model::SecretHash;
 use ring::digest;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-/// What all secrets begin with, so that people and scanners know what they have found.
+/// Prefix of all secrets, so that people and secret scanners can recognize them.
 const PREFIX: &str = "mr_";
-/// Random bytes of a secret.
+/// Number of random bytes in a secret.
 const RANDOM_BYTES: usize = 32;
-/// Characters of a secret.
+/// Length of an encoded secret, in characters.
 const SECRET_CHARS: usize = PREFIX.len() + (RANDOM_BYTES * 8).div_ceil(6);
 
-/// A secret that nobody has. Deliberately neither `Debug` nor `Display`.
+/// A newly generated secret. Deliberately implements neither `Debug` nor `Display`.
 pub(crate) struct Secret(String);
 
 impl Secret {
-    /// Made of 256 bits of the system's randomness.
+    /// Generates a secret from 256 bits of system randomness.
     ///
     /// # Errors
-    /// When the system has none.
+    /// Fails if the system random number generator fails.
     pub(crate) fn new() -> Result<Self, &'static str> {
         let mut random = [0; RANDOM_BYTES];
-        SystemRandom::new().fill(&mut random).map_err(|_| "the system gave no random bytes")?;
+        SystemRandom::new().fill(&mut random).map_err(|_| "the system random number generator failed")?;
         Ok(Self(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random))))
     }
 
-    /// The text that the client sends from now on.
+    /// Returns the text that the client sends as its bearer token.
     #[must_use]
     pub(crate) fn reveal(&self) -> &str {
         &self.0
     }
 
-    /// What is kept.
+    /// Returns the hash that is stored in place of the secret.
     #[must_use]
     pub(crate) fn hash(&self) -> SecretHash {
         hash(self.0.as_bytes())
     }
 }
 
-/// SHA-256.
+/// Returns the SHA-256 hash of a secret.
 #[must_use]
 pub(crate) fn hash(secret: &[u8]) -> SecretHash {
     let mut hash = [0; 32];
@@ -48,7 +48,7 @@ pub(crate) fn hash(secret: &[u8]) -> SecretHash {
     SecretHash(hash)
 }
 
-/// Whether it has the form of a secret that we made.
+/// Returns true if `secret` has the prefix and length of a Millrace secret.
 #[must_use]
 pub(crate) fn looks_like_ours(secret: &[u8]) -> bool {
     secret.len() == SECRET_CHARS && secret.starts_with(PREFIX.as_bytes())

@@ -1,4 +1,4 @@
-//! Batches are taken from all buckets or none, whoever asks from whichever front; refusals say when to come again.
+//! Tests that a batch is charged to all buckets or none, from any worker, and that rejections carry a retry delay.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -37,12 +37,12 @@ fn each_name_has_its_own_limit_and_all_of_them_count() {
     assert_eq!(refused_by(Some("t"), basin, "a"), None);
     assert_eq!(refused_by(Some("t"), basin, "a"), Some(Scope::Stream));
     assert_eq!(refused_by(Some("t"), basin, "b"), None);
-    // What was refused was taken from nobody: the token has one left.
+    // The rejected batch was not charged, so the token has one append left.
     assert_eq!(refused_by(Some("t"), basin, "c"), Some(Scope::Basin));
     assert_eq!(refused_by(Some("t"), other, "a"), None);
     assert_eq!(refused_by(Some("t"), other, "b"), Some(Scope::Token));
     assert_eq!(refused_by(Some("u"), other, "b"), None);
-    // Without a token there is none to be limited.
+    // The token limit does not apply to anonymous clients.
     assert_eq!(refused_by(None, "a-third-basin", "a"), None);
 }
 
@@ -54,11 +54,11 @@ fn a_refusal_names_the_limit_and_the_time() {
     let limited = shared.admit(&subject, 1, Turn::Once, 0).expect_err("the basin is in debt");
     assert_eq!((limited.scope, limited.kind, limited.most), (Scope::Basin, Kind::Bytes, 3000));
     let error = ApiError::from(limited);
-    // A debt of 3000 and one byte: a third of a millisecond is a whole one.
+    // The wait is for a debt of 3000 bytes plus one byte; a third of a millisecond rounds up.
     assert_eq!((error.status(), error.retry_after_ms), (429, Some(1001)));
     assert!(
         error.body_json().starts_with(
-            r#"{"code":"rate_limited","message":"this basin takes 3000 metered bytes of appends per second"#
+            r#"{"code":"rate_limited","message":"this basin exceeded its limit of 3000 metered bytes of appends per second"#
         )
     );
     assert!(shared.admit(&subject, 1, Turn::Once, limited.retry_after_ns).is_ok());
@@ -69,14 +69,14 @@ fn sessions_are_counted_for_all_names_or_none() {
     let shared = shared(["sessions=2", "", "sessions=1"]);
     let limits = Limits::new(Some(Arc::clone(&shared)), Arc::default());
     let at = |stream| subject(&shared, Some("t"), "the-first-basin", stream);
-    let first = limits.seat(at("a")).expect("a place");
-    let refused = limits.seat(at("a")).err().expect("the stream has its one");
+    let first = limits.seat(at("a")).expect("a permit");
+    let refused = limits.seat(at("a")).err().expect("the stream is at its limit");
     assert_eq!((refused.scope, refused.kind, refused.most), (Scope::Stream, Kind::Sessions, 1));
-    // The refusal has not counted for the token.
-    let second = limits.seat(at("b")).expect("a place");
-    assert_eq!(limits.seat(at("c")).err().expect("the token has its two").scope, Scope::Token);
+    // The rejected session did not count against the token.
+    let second = limits.seat(at("b")).expect("a permit");
+    assert_eq!(limits.seat(at("c")).err().expect("the token is at its limit").scope, Scope::Token);
     drop(first);
-    let third = limits.seat(at("a")).expect("a place again");
+    let third = limits.seat(at("a")).expect("the permit was released");
     drop((second, third));
     assert!(limits.seat(at("b")).is_ok());
 }
@@ -90,7 +90,7 @@ fn many_threads_get_what_one_would() {
             scope.spawn(|| {
                 let subject = subject(&shared, None, "the-first-basin", "a");
                 loop {
-                    // One clock for all: each look moves it on by 100 us.
+                    // The threads share one clock, and each read advances it by 100 us.
                     let now = now_ns.fetch_add(100_000, Ordering::Relaxed);
                     if now > 10 * SECOND {
                         break;
@@ -102,7 +102,8 @@ fn many_threads_get_what_one_would() {
             });
         }
     });
-    // 500 at once and 500 in each of ten seconds. Asked 20 times as often as that, hardly anything is left.
+    // A burst of 500, plus 500 per second for ten seconds. Attempts are 20 times as frequent, so almost all capacity is
+    // used.
     let admitted = admitted.load(Ordering::Relaxed);
     assert!((5490..=5500).contains(&admitted), "{admitted}");
 }

@@ -1,44 +1,46 @@
-//! A token bucket, as arithmetic alone: time is an argument, and nothing is rounded.
+//! Token bucket with exact integer arithmetic. The caller supplies the time.
 //!
-//! Promises, for a rate of `r` units per second and a burst of `b`:
-//! - In any time `t` it admits at most `b + r * t` units and what the last batch had beyond one unit. For appends, which
-//!   are one unit each, that is `b + r * t` and no more.
-//! - Whatever the size of a batch, it is admitted once the bucket has one unit; the rest is a debt that later batches wait
-//!   for. So a batch larger than the burst passes, and a large one gets through beside small ones: both wait for the same.
+//! Guarantees, for a rate of `r` units per second and a burst of `b`:
+//! - In any interval `t`, the bucket admits at most `b + r * t` units, plus the size of the last batch minus one unit.
+//!   Appends count as one unit each, so their bound is exactly `b + r * t`.
+//! - A batch of any size is admitted once the bucket holds one unit. The remainder is a debt that delays later batches.
+//!   A batch larger than the burst therefore passes, and small batches cannot starve a large one, because both wait for
+//!   the same condition.
 
-/// How much per second, and how much at once.
+/// Refill rate and capacity of a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rate {
     /// Units per second. Invariant: at least 1.
     per_second: u64,
-    /// What a bucket holds that nothing was taken from for long. Invariant: at least 1.
+    /// Capacity of the bucket, in units. Invariant: at least 1.
     burst: u64,
 }
 
-/// What was taken from a bucket.
+/// The fill state of a token bucket.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Bucket {
-    /// The bucket is full once `now * per_second` has reached this: in units times nanoseconds per second, so that every
-    /// whole unit and nanosecond is a whole number. At 2^40 units per second, a century needs 102 of the 128 bits.
+    /// The bucket is full once `now_ns * per_second` reaches this value. It is measured in billionths of a unit, so
+    /// that whole units and whole nanoseconds are both integers. At 2^40 units per second, a century needs 102 of the
+    /// 128 bits.
     full_at: u128,
 }
 
 impl Rate {
-    /// `per_second` units, and of these what comes in `burst_ms` at once, but never less than one.
+    /// Creates a rate of `per_second` units. The burst is the refill of `burst_ms` milliseconds, and at least one unit.
     #[must_use]
     pub(crate) fn new(per_second: u64, burst_ms: u64) -> Self {
-        assert!(per_second > 0, "a limit that is off has no rate");
+        assert!(per_second > 0, "a disabled limit has no rate");
         let burst = u128::from(per_second) * u128::from(burst_ms) / 1000;
         Self { per_second, burst: u64::try_from(burst).unwrap_or(u64::MAX).max(1) }
     }
 
-    /// Units per second.
+    /// Returns the refill rate in units per second.
     #[must_use]
     pub(crate) const fn per_second(self) -> u64 {
         self.per_second
     }
 
-    /// How long `units` take to flow in, in nanoseconds.
+    /// Returns the time to refill `units`, in nanoseconds.
     #[must_use]
     pub(crate) fn time_of_ns(self, units: u64) -> u64 {
         (u128::from(units) * SECOND_NS).div_ceil(self.per_second.into()).try_into().unwrap_or(u64::MAX)
@@ -50,7 +52,7 @@ impl Rate {
 }
 
 impl Bucket {
-    /// How long until a batch is admitted, if nobody else takes anything: 0 when it is now.
+    /// Returns the nanoseconds until a batch is admitted, assuming no other batch arrives. 0 means now.
     #[must_use]
     pub(crate) fn wait_ns(self, rate: Rate, now_ns: u64) -> u64 {
         let needed = self.full_at + SECOND_NS;
@@ -58,13 +60,13 @@ impl Bucket {
         needed.saturating_sub(there).div_ceil(rate.per_second.into()).try_into().unwrap_or(u64::MAX)
     }
 
-    /// Takes a batch that need not wait.
+    /// Charges a batch. The caller must have checked that `wait_ns` is 0.
     pub(crate) fn take(&mut self, rate: Rate, now_ns: u64, units: u64) {
-        assert_eq!(self.wait_ns(rate, now_ns), 0, "a batch is taken when it is admitted");
+        assert_eq!(self.wait_ns(rate, now_ns), 0, "only an admitted batch may be charged");
         self.full_at = self.full_at.max(rate.position(now_ns)) + u128::from(units) * SECOND_NS;
     }
 
-    /// Whether it is as if nothing had ever been taken.
+    /// Returns true if the bucket is full, and so equivalent to an unused one.
     #[must_use]
     pub(crate) fn is_full(self, rate: Rate, now_ns: u64) -> bool {
         self.full_at <= rate.position(now_ns)
@@ -103,7 +105,7 @@ mod tests {
         let rate = Rate::new(1000, 100);
         let mut bucket = Bucket::default();
         bucket.take(rate, 0, 5000);
-        // 100 were there: 4900 are owed, and one more unit is needed.
+        // The bucket held 100 units. The debt is 4900, and admission needs one more unit.
         assert_eq!(bucket.wait_ns(rate, 0), 4_901_000_000);
         assert!(!bucket.is_full(rate, 4_999_999_999) && bucket.is_full(rate, 5_000_000_000));
     }
@@ -156,7 +158,7 @@ mod tests {
             for units in batches {
                 let wait = bucket.wait_ns(rate, now);
                 if wait > 0 {
-                    prop_assert_ne!(bucket.wait_ns(rate, now + wait - 1), 0, "not told to wait longer than needed");
+                    prop_assert_ne!(bucket.wait_ns(rate, now + wait - 1), 0, "the retry delay is longer than necessary");
                 }
                 now += wait;
                 bucket.take(rate, now, units);

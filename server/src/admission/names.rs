@@ -1,10 +1,11 @@
-//! What the names of one kind (tokens, basins or streams) have used of their limits, for all fronts.
+//! Per-key limiter state for one scope (tokens, basins or streams), shared by all workers.
 //!
-//! Bounded: at [`NAMES_MAX`] names per part those whose buckets are full again are forgotten, which changes nothing for them.
-//! When none is, further names share one bucket until there is room: they are limited together, never not at all. Names
-//! with open sessions are as many as the sessions, which the fronts bound (`sessions-max`).
+//! Memory is bounded. When a lock stripe holds [`KEYS_PER_STRIPE_MAX`] keys, it evicts the keys whose buckets have
+//! refilled, which does not affect their limits. If no key can be evicted, new keys share one overflow bucket, so they
+//! are limited together and never unlimited. The number of keys with open sessions is bounded by `sessions-max`.
 //!
-//! Names are kept as 64-bit hashes with a secret key: that any two of as many names share a bucket is one in 10^9.
+//! Keys are 64-bit hashes of the names, with a secret hash key. At full capacity, the probability of any collision is
+//! one in 10^9.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,42 +14,42 @@ use super::bucket::{Bucket, Rate};
 use super::setting::NameLimits;
 use super::{Kind, Turn};
 
-/// The names of one kind, in parts with a lock each.
+/// The limiter of one scope, divided into lock stripes.
 pub(crate) struct Names {
     rates: Rates,
     sessions_max: Option<u64>,
     parts: [Mutex<Part>; PARTS_COUNT],
 }
 
-/// The rates that each name of a kind has.
+/// The rates that apply to each key of a scope.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rates {
     appends: Option<Rate>,
     bytes: Option<Rate>,
 }
 
-/// Some of the names.
+/// The keys that share one lock.
 #[derive(Default)]
 pub(crate) struct Part {
     used: HashMap<u64, Used>,
-    /// For names that found no room.
+    /// Shared by the keys that do not fit into the map.
     shared: Used,
-    /// When it is worthwhile to look for full buckets again.
+    /// Earliest time of the next scan for idle keys.
     sweep_at_ns: u64,
     sessions: HashMap<u64, u64>,
 }
 
-/// What a name has used.
+/// The token buckets of one key.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Used {
     appends: Bucket,
     bytes: Bucket,
-    /// When the last of those who wait in line tries again.
+    /// Time of the next free slot in the retry queue.
     line_ns: u64,
 }
 
 impl Names {
-    /// Names that have used nothing. `None` when nothing is limited.
+    /// Creates an empty limiter. Returns `None` if nothing is limited.
     #[must_use]
     pub(crate) fn new(limits: &NameLimits) -> Option<Self> {
         let rates = Rates { appends: limits.appends(), bytes: limits.bytes() };
@@ -56,18 +57,18 @@ impl Names {
         (!limits.is_off()).then(|| Self { rates, sessions_max: limits.sessions(), parts })
     }
 
-    /// The part that a name is in. Held for a decision, never across a wait.
+    /// Locks the stripe of `key`. Hold the lock for one decision only, never across a wait.
     pub(crate) fn lock(&self, key: u64) -> MutexGuard<'_, Part> {
         self.parts[usize::from(key.to_le_bytes()[0]) % PARTS_COUNT].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What each name may do.
+    /// Returns the rates that apply to each key.
     #[must_use]
     pub(crate) const fn rates(&self) -> Rates {
         self.rates
     }
 
-    /// Counts a session; refused with the most that may be open.
+    /// Counts a new session. If the key is at its session limit, returns that limit as the error.
     pub(crate) fn enter(&self, key: u64) -> Result<(), u64> {
         let Some(max) = self.sessions_max else { return Ok(()) };
         let mut part = self.lock(key);
@@ -79,13 +80,13 @@ impl Names {
         Ok(())
     }
 
-    /// A session that was counted is over.
+    /// Releases a session that `acquire_session` counted.
     pub(crate) fn leave(&self, key: u64) {
         if self.sessions_max.is_none() {
             return;
         }
         let mut part = self.lock(key);
-        let open = part.sessions.remove(&key).expect("a session that leaves has entered");
+        let open = part.sessions.remove(&key).expect("a released session was acquired before");
         if open > 1 {
             part.sessions.insert(key, open - 1);
         }
@@ -93,7 +94,7 @@ impl Names {
 }
 
 impl Rates {
-    /// The most of a kind per second; sessions have no rate.
+    /// Returns the per-second limit of `kind`, or 0 for sessions, which have no rate.
     #[must_use]
     pub(crate) fn most(self, kind: Kind) -> u64 {
         match kind {
@@ -105,7 +106,7 @@ impl Rates {
 }
 
 impl Part {
-    /// What a name has used: its own, or what is shared by those who find no room.
+    /// Returns the buckets of `key`, or the overflow buckets if the stripe is full.
     pub(crate) fn used(&mut self, key: u64, rates: Rates, now_ns: u64) -> &mut Used {
         if !self.used.contains_key(&key) && self.used.len() >= NAMES_MAX {
             if now_ns >= self.sweep_at_ns {
@@ -121,7 +122,7 @@ impl Part {
 }
 
 impl Used {
-    /// What a batch has to wait for, and how long; nothing when it is admitted now.
+    /// Returns the limit that delays a batch and the delay in nanoseconds, or `None` if the batch is admitted now.
     pub(crate) fn wait(&self, rates: Rates, now_ns: u64) -> Option<(Kind, u64)> {
         let wait = |rate: Option<Rate>, bucket: Bucket| rate.map_or(0, |rate| bucket.wait_ns(rate, now_ns));
         let (appends, bytes) = (wait(rates.appends, self.appends), wait(rates.bytes, self.bytes));
@@ -132,7 +133,7 @@ impl Used {
         }
     }
 
-    /// Takes a batch that need not wait.
+    /// Charges a batch that does not have to wait.
     pub(crate) fn take(&mut self, rates: Rates, now_ns: u64, bytes: u64) {
         if let Some(rate) = rates.appends {
             self.appends.take(rate, now_ns, 1);
@@ -142,9 +143,11 @@ impl Used {
         }
     }
 
-    /// When a batch that has to wait for `wait_ns` should try again. Whoever is in line gets a time of its own, as far
-    /// behind the one before it as a batch takes: so a thousand sessions that wait do not all try at each chance of one.
-    /// The line is only an order of trying. Nothing is taken in advance, so it cannot admit too much.
+    /// Returns the retry delay for a batch that must wait `wait_ns`.
+    ///
+    /// Each queued batch gets its own slot, one batch's refill time after the previous slot. This avoids a thundering
+    /// herd when many sessions wait. The queue only orders the attempts. It reserves nothing, so it cannot admit too
+    /// much.
     pub(crate) fn try_again_ns(&mut self, rates: Rates, now_ns: u64, turn: Turn, (wait_ns, bytes): (u64, u64)) -> u64 {
         match turn {
             Turn::Once => wait_ns,
@@ -164,13 +167,13 @@ impl Used {
     }
 }
 
-/// Parts of a kind: fronts rarely want the same one at once.
+/// Number of lock stripes per scope. Enough to make contention between workers rare.
 const PARTS_COUNT: usize = 16;
-/// Names of one part that are kept; see above for what happens then. All in all 65,536 of a kind, in 9 MiB.
+/// Maximum number of keys in a stripe; the module documentation describes overflow. A scope holds 65,536 keys in 9 MiB.
 const NAMES_MAX: usize = 4096;
-/// A part that is full of busy names is not searched more often than this.
+/// Minimum interval between eviction scans of a full stripe.
 const SWEEP_NS: u64 = 10_000_000;
-/// Whoever is in line tries at least this often: those before it may have left.
+/// Maximum retry delay of a queued batch, because the batches ahead of it may have been cancelled.
 const LINE_NS_MAX: u64 = 10_000_000_000;
 
 #[cfg(test)]
@@ -197,12 +200,12 @@ mod tests {
         for key in 0..NAMES_MAX as u64 {
             assert!(admit(&mut part, key, rates, 0));
         }
-        // They are limited together, and the others as before.
+        // Overflow keys are limited together. Existing keys keep their own limits.
         assert!(admit(&mut part, 10_000, rates, 0));
         assert!(!admit(&mut part, 10_001, rates, 0));
         assert!(!admit(&mut part, 7, rates, 0));
         assert_eq!(part.used.len(), NAMES_MAX);
-        // A second later all buckets are full, so the names are forgotten.
+        // One second later all buckets have refilled, so the keys are evicted.
         assert!(admit(&mut part, 10_001, rates, 1_000_000_000));
         assert!(admit(&mut part, 10_000, rates, 1_000_000_000));
         assert_eq!(part.used.len(), 2);

@@ -1,4 +1,4 @@
-//! The limits of a token, a basin or a stream as a setting: `appends-per-second=200, bytes-per-second=100MiB, sessions=50`.
+//! Parser for the limits of a token, basin or stream: `appends-per-second=200, bytes-per-second=100MiB, sessions=50`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::bucket::Rate;
 use crate::size::ByteSize;
 
-/// What one name may do. Every limit is off unless it is given.
+/// The limits that apply to each token, basin or stream. A limit is off unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct NameLimits {
@@ -16,38 +16,38 @@ pub(crate) struct NameLimits {
     appends_per_second: u64,
     /// Metered bytes of batches per second; 0: no limit.
     bytes_per_second: u64,
-    /// How much of both may come at once, as the time in which it flows in.
+    /// Burst size of both rates, expressed as milliseconds of refill.
     burst_ms: u64,
     /// Open append, read and SSE sessions; 0: no limit.
     sessions: u64,
 }
 
 impl NameLimits {
-    /// No limit of any kind.
+    /// Returns a value with all limits off.
     #[must_use]
     pub(crate) const fn off() -> Self {
         Self { appends_per_second: 0, bytes_per_second: 0, burst_ms: BURST_MS, sessions: 0 }
     }
 
-    /// Batches, if they are limited.
+    /// Returns the rate limit on batches, if any.
     #[must_use]
     pub(crate) fn appends(&self) -> Option<Rate> {
         (self.appends_per_second > 0).then(|| Rate::new(self.appends_per_second, self.burst_ms))
     }
 
-    /// Metered bytes, if they are limited.
+    /// Returns the rate limit on metered bytes, if any.
     #[must_use]
     pub(crate) fn bytes(&self) -> Option<Rate> {
         (self.bytes_per_second > 0).then(|| Rate::new(self.bytes_per_second, self.burst_ms))
     }
 
-    /// Sessions, if they are limited.
+    /// Returns the limit on open sessions, if any.
     #[must_use]
     pub(crate) fn sessions(&self) -> Option<u64> {
         (self.sessions > 0).then_some(self.sessions)
     }
 
-    /// Whether anything is limited.
+    /// Returns true if nothing is limited.
     #[must_use]
     pub(crate) const fn is_off(&self) -> bool {
         self.appends_per_second == 0 && self.bytes_per_second == 0 && self.sessions == 0
@@ -63,16 +63,16 @@ impl NameLimits {
             }
             "burst-ms" => (&mut self.burst_ms, BURST_MS_MAX),
             "sessions" => (&mut self.sessions, RATE_MAX),
-            _ => return Err(format!("`{key}` is no limit: there are {KEYS}")),
+            _ => return Err(format!("unknown limit `{key}`; the valid limits are {KEYS}")),
         };
-        let number = value.parse().map_err(|_| format!("{key} is `{value}`, and must be a whole number"))?;
+        let number = value.parse().map_err(|_| format!("{key} must be a whole number, but is `{value}`"))?;
         *field = at_most(key, number, max)?;
         Ok(())
     }
 }
 
 fn at_most(key: &str, number: u64, max: u64) -> Result<u64, String> {
-    if number > max { Err(format!("{key} is {number}, and must be at most {max}")) } else { Ok(number) }
+    if number > max { Err(format!("{key} must be at most {max}, but is {number}")) } else { Ok(number) }
 }
 
 impl FromStr for NameLimits {
@@ -85,19 +85,18 @@ impl FromStr for NameLimits {
             let (key, value) = part
                 .split_once('=')
                 .map(|(key, value)| (key.trim(), value.trim()))
-                .ok_or_else(|| format!("`{part}` must be a limit and its value, like `appends-per-second=200`"))?;
+                .ok_or_else(|| format!("invalid limit `{part}`; expected a name and a value, like `appends-per-second=200`"))?;
             if seen.contains(&key) {
-                return Err(format!("{key} is given twice: leave one of them out"));
+                return Err(format!("{key} is given twice; remove one of them"));
             }
             limits.set(key, value)?;
             seen.push(key);
         }
         if limits.burst_ms == 0 {
-            return Err("burst-ms is 0, and must be at least 1: leave it out for one second".to_owned());
+            return Err("burst-ms must be at least 1; omit it for the default of one second".to_owned());
         }
         if seen.contains(&"burst-ms") && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
-            return Err("burst-ms says how much of a rate may come at once: give appends-per-second or \
-                        bytes-per-second, or leave it out"
+            return Err("burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms"
                 .to_owned());
         }
         Ok(limits)
@@ -112,7 +111,7 @@ impl TryFrom<String> for NameLimits {
     }
 }
 
-/// As it is read; nothing where nothing is limited.
+/// Formats the limits in the syntax that `FromStr` accepts. The output is empty if nothing is limited.
 impl fmt::Display for NameLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
@@ -133,11 +132,11 @@ impl fmt::Display for NameLimits {
 }
 
 const KEYS: &str = "appends-per-second, bytes-per-second, burst-ms and sessions";
-/// A second's worth at once, unless something else is said.
+/// Default burst: one second of refill.
 const BURST_MS: u64 = 1000;
-/// An hour: more would hardly be a limit.
+/// Maximum burst: one hour. A larger burst would hardly limit anything.
 const BURST_MS_MAX: u64 = 3_600_000;
-/// A trillion of anything: what is beyond is a slip of the pen.
+/// About a trillion. A larger value is almost certainly a typo.
 const RATE_MAX: u64 = 1 << 40;
 
 #[cfg(test)]
@@ -165,15 +164,15 @@ mod tests {
     fn what_makes_no_sense_is_refused_with_what_to_do() {
         for (text, why) in [
             ("200", "like `appends-per-second=200`"),
-            ("appends=200", "there are appends-per-second, bytes-per-second, burst-ms and sessions"),
+            ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
             ("appends-per-second=-1", "must be a whole number"),
             ("appends-per-second=1.5", "must be a whole number"),
             ("appends-per-second=2000000000000", "must be at most"),
-            ("bytes-per-second=fast", "write a whole number with B, KiB"),
+            ("bytes-per-second=fast", "B, KiB"),
             ("bytes-per-second=2TiB", "must be at most"),
             ("sessions=1,sessions=2", "given twice"),
             ("appends-per-second=1,burst-ms=0", "at least 1"),
-            ("sessions=1,burst-ms=5", "give appends-per-second or bytes-per-second"),
+            ("sessions=1,burst-ms=5", "set appends-per-second or bytes-per-second"),
         ] {
             let error = text.parse::<NameLimits>().expect_err(text);
             assert!(error.contains(why), "{text}: {error}");

@@ -1,4 +1,4 @@
-//! `millrace cluster`: founds a cluster, and shows how it is.
+//! The `millrace cluster` subcommands: arguments and dispatch.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -18,94 +18,110 @@ use crate::peers::certified::Certified;
 pub(crate) struct ClusterArgs {
     #[command(subcommand)]
     command: Command,
-    /// Certificate chain in PEM to show to nodes that have --peer-ca
+    /// PEM certificate chain to present to nodes that run with --peer-ca
     #[arg(long, global = true, env = "MILLRACE_PEER_CERT", value_name = "FILE", help_heading = "TLS")]
     peer_cert: Option<PathBuf>,
-    /// Its private key in PEM
+    /// PEM private key for --peer-cert
     #[arg(long, global = true, env = "MILLRACE_PEER_KEY", value_name = "FILE", help_heading = "TLS")]
     peer_key: Option<PathBuf>,
-    /// Certificates in PEM of those who may sign for nodes
+    /// PEM certificates of the authorities that sign node certificates
     #[arg(long, global = true, env = "MILLRACE_PEER_CA", value_name = "FILE", help_heading = "TLS")]
     peer_ca: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Makes a cluster of nodes that wait for one (`millrace serve --peer-listen …`). One of them may have data and serve: the others get
-    /// it, and then have their say. It can be said again when it was interrupted
+    /// Create a cluster from nodes that were started with `millrace serve --peer-listen`
+    ///
+    /// At most one node may already have data. That node keeps serving, and the others become voters once they have
+    /// replicated its data. Safe to rerun if interrupted.
     Init {
-        /// The address of each node's --peer-listen, as the other nodes reach it: three or five. Before it the code that the node shows, unless it
-        /// listens on loopback
+        /// Peer addresses of the three or five nodes, as the other nodes reach them. Prefix each address with the join
+        /// code that the node prints, unless the node listens on loopback
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
         nodes: Vec<Seat>,
-        /// Encrypt links also when all nodes are on this machine
+        /// Encrypt peer connections even if all nodes are on this machine
         #[arg(long)]
         encrypt: bool,
     },
-    /// Lets a new node take the place of one that is lost for good. Run it beside a node that is left; all of those have to be up, and begin
-    /// again one after the other. It can be said again when it was interrupted
+    /// Replace a permanently lost node with a new one
+    ///
+    /// Run this command on the machine of a surviving node. All surviving nodes must be up, and they restart one at a
+    /// time. Safe to rerun if interrupted.
     Replace {
-        /// The data directory of the node on this machine
+        /// Data directory of a surviving node on this machine
         #[arg(long, value_name = "DIRECTORY")]
         data: PathBuf,
-        /// The node that is lost: its id or its address, as `millrace cluster status` shows them
+        /// ID or address of the lost node, as shown by `millrace cluster status`
         lost: String,
-        /// Another one that is lost for good, and cannot take part. Replace it next
+        /// ID or address of another permanently lost node, which cannot take part in the change. Replace it next
         #[arg(long, value_name = "NODE")]
         also_lost: Vec<String>,
-        /// Where the new one waits, with the code that it shows
+        /// Peer address of the new node, prefixed with the join code that it prints
         #[arg(value_name = "[CODE@]ADDRESS:PORT")]
         successor: Seat,
     },
-    /// Adds new nodes while the cluster serves: three become five. They get what there is, and then their votes. Run it beside a node of the cluster;
-    /// all of them have to be up, and begin again one after the other. It can be said again when it was interrupted
+    /// Add nodes to a running cluster, for example to grow from three to five
+    ///
+    /// The new nodes join as learners and become voters once they have caught up. Run this command on the machine of an
+    /// existing node. All existing nodes must be up, and they restart one at a time. Safe to rerun if interrupted.
     Add {
-        /// The data directory of the node on this machine
+        /// Data directory of a cluster member on this machine
         #[arg(long, value_name = "DIRECTORY")]
         data: PathBuf,
-        /// Where the new ones wait, with the codes that they show
+        /// Peer addresses of the new nodes, each prefixed with the join code that the node prints
         #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
         nodes: Vec<Seat>,
     },
-    /// Takes a node out of the cluster for good, whether it is up or not. Run it beside another one; all of the others have to be up, and begin
-    /// again one after the other. It can be said again when it was interrupted
+    /// Permanently remove a node from the cluster, whether it is up or down
+    ///
+    /// Run this command on the machine of another node. All remaining nodes must be up, and they restart one at a time.
+    /// Safe to rerun if interrupted.
     Remove {
-        /// The data directory of the node on this machine
+        /// Data directory of a remaining node on this machine
         #[arg(long, value_name = "DIRECTORY")]
         data: PathBuf,
-        /// The node that goes: its id or its address, as `millrace cluster status` shows them
+        /// ID or address of the node to remove, as shown by `millrace cluster status`
         node: String,
-        /// Another one that is lost for good, and cannot take part. Replace or remove it next
+        /// ID or address of another permanently lost node, which cannot take part in the change. Replace or remove it
+        /// next
         #[arg(long, value_name = "NODE")]
         also_lost: Vec<String>,
     },
-    /// Lets a node lead nothing, so that nobody notices when it stops: others lead instead, and its clients are served through them. Until its next
-    /// start
+    /// Transfer all leadership away from a node, so that it can stop without disruption
+    ///
+    /// The node forwards its clients' requests to the new leaders. It stays drained until it restarts or you pass
+    /// --undo.
     Drain {
-        /// The data directory of a node on this machine
+        /// Data directory of any cluster member on this machine
         #[arg(long, value_name = "DIRECTORY")]
         data: PathBuf,
-        /// The node: its id or its address, as `millrace cluster status` shows them
+        /// ID or address of the node to drain, as shown by `millrace cluster status`
         node: String,
-        /// It leads again
+        /// Undo the drain, so that the node can lead groups again
         #[arg(long)]
         undo: bool,
     },
-    /// Lets a node lead a group for ten minutes. After that the group goes where its clients are, as ever
+    /// Transfer the leadership of one group to a node, and pin it there for ten minutes
+    ///
+    /// After ten minutes, automatic placement resumes and leadership follows the group's clients.
     MoveLeader {
-        /// The data directory of a node on this machine
+        /// Data directory of any cluster member on this machine
         #[arg(long, value_name = "DIRECTORY")]
         data: PathBuf,
-        /// The group, as `millrace cluster status --groups` or `--stream` shows it
+        /// Group number, as shown by `millrace cluster status` with --groups or --stream
         group: u32,
-        /// The node: its id or its address
+        /// ID or address of the new leader
         node: String,
     },
-    /// Shows the nodes of a cluster, and what each leads. Exits with 1 when something is missing
+    /// Show the health of the cluster, its nodes and the groups that they lead
+    ///
+    /// The output begins with HEALTHY, DEGRADED or UNAVAILABLE. The exit status is 0 if the cluster is healthy, 1 if it
+    /// is not, and 2 if the status could not be determined.
     Status(StatusArgs),
 }
 
-/// Runs it.
+/// Runs a `millrace cluster` subcommand and prints its result.
 #[must_use]
 pub(crate) fn run(args: &ClusterArgs) -> ExitCode {
     let files = [&args.peer_cert, &args.peer_key, &args.peer_ca].map(|file| file.as_deref().unwrap_or(Path::new("")));

@@ -18,9 +18,10 @@ pub(super) async fn latest(local: Membership, me: &Identity) -> Membership {
     recorded.find(|next| local.precedes(next) && includes_me(next)).unwrap_or(&local).clone()
 }
 
-/// Returns the nodes that must record `next`, in order, given the nodes that the command `wants` to record it on.
+/// Returns the nodes that must record `next`, in order, given the `targets` that the command wants to record it on.
 ///
-/// `responses` are those of `wants`. The result may include a node that `next` removes, which counts for the majority.
+/// `responses` are the statuses of `targets`. The result may include a node that `next` removes, which counts for the
+/// majority.
 ///
 /// # Errors
 ///
@@ -55,11 +56,11 @@ pub(super) async fn recording_order(
     Ok(nodes)
 }
 
-/// Adds a condition to each node whose membership differs from `active`, the membership of the node `asked`.
+/// Adds a condition to each node whose membership differs from `active`, the membership of the node `queried`.
 ///
 /// # Errors
 ///
-/// A message for the operator, if most other nodes report that `asked` was removed or replaced.
+/// A message for the operator, if most other nodes report that `queried` was removed or replaced.
 pub(super) fn report_differences(seen: &mut [Seen<'_>], asked: NodeId, active: &Membership) -> Result<(), String> {
     let others = seen.iter().filter(|node| node.member.id != asked);
     let others = others.filter_map(|node| Some((node.member, node.about.as_ref()?.cluster.as_ref()?)));

@@ -1,4 +1,7 @@
-//! Links that other nodes open: what they say goes to the shards, and what they ask is answered here or not at all.
+//! The peer server, which handles the connections that other nodes and `millrace cluster` open.
+//!
+//! Raft messages are delivered to the shards. Forwarded requests are served by this node's shards and are never
+//! forwarded a second time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -32,38 +35,38 @@ use crate::router::Router;
 use crate::store::Store;
 use crate::{process, version};
 
-/// Where they come in.
+/// One worker's server for incoming peer connections.
 pub(crate) struct PeerDoor {
     pub(super) peers: Peers,
     store: Store,
     router: Router,
     strangers: Strangers,
     pub(super) health: Health,
-    /// What this node has counted.
+    /// Source of this node's usage counts.
     asker: Asker,
 }
 
-/// What one link has asked that is still open here.
+/// The forwarded follows and append sessions that are still open on one connection.
 #[derive(Default)]
 struct Open {
     follows: RefCell<BTreeMap<u64, AbortHandle>>,
-    /// The other node's sessions by its names, each with its own here.
+    /// Maps the peer's session IDs to the local shard and session.
     sessions: RefCell<BTreeMap<SessionId, (ShardId, SessionId)>>,
 }
 
 impl PeerDoor {
-    /// A door to the shards.
+    /// Creates a server that passes requests to the shards through `store`.
     #[must_use]
     pub(crate) fn new(peers: Peers, store: Store, router: Router, health: Health, asker: Asker) -> Self {
         Self { peers, store, router, strangers: Strangers::default(), health, asker }
     }
 
-    /// Whether this node leads all groups, and who else has a replica lacks no more than a moment.
+    /// Returns whether this node leads all groups and every other replica is at most [`CAUGHT_UP_LAG_ENTRIES`] behind.
     pub(super) fn has_company(&self) -> bool {
         self.leads_all() && self.lag_entries().is_some_and(|lag| lag <= LAG_MAX)
     }
 
-    /// Whether this node leads all groups.
+    /// Returns whether this node leads all groups.
     pub(super) fn leads_all(&self) -> bool {
         self.serving_count() == self.peers.leaders.groups().count() as u64
     }
@@ -78,18 +81,18 @@ impl PeerDoor {
         self.health.shards().iter().try_fold(0, |max, shard| Some(lag(shard.groups)?.max(max)))
     }
 
-    /// Ends when this node has a say in all groups again. The marks say why it had none.
+    /// Waits until this node votes in all groups again, and then removes the markers that made it non-voting.
     pub(crate) async fn settle(self: Rc<Self>, marks: Vec<Mark>) {
         while self.mute_count() > 0 {
             tokio::time::sleep(SETTLE_PAUSE).await;
         }
         match marks.iter().try_for_each(Mark::end) {
-            Ok(()) => tracing::info!("this node has all that it lacked, and has its say again"),
-            Err(error) => tracing::warn!("cannot note that this node has all that it lacked: {error}"),
+            Ok(()) => tracing::info!("node caught up; voting re-enabled"),
+            Err(error) => tracing::warn!(%error, "node caught up, but removing its recovery marker failed"),
         }
     }
 
-    /// Takes in whoever comes.
+    /// Accepts peer connections until the worker stops.
     pub(crate) async fn accept(self: Rc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
@@ -97,14 +100,14 @@ impl PeerDoor {
                     let (door, name) = (Rc::clone(&self), self.strangers.name());
                     let task = tokio::task::spawn_local(async move {
                         if let Err(error) = door.serve(name, stream).await {
-                            tracing::info!(%peer, "a link of another node has ended: {error}");
+                            tracing::info!(%peer, %error, "incoming peer connection closed");
                         }
                         door.strangers.left(name);
                     });
                     self.strangers.came(name, task.abort_handle());
                 }
                 Err(error) => {
-                    tracing::warn!("cannot take in another node: {error}. It tries again");
+                    tracing::warn!(%error, "failed to accept a peer connection; retrying");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -116,7 +119,7 @@ impl PeerDoor {
         match hear(&mut stream).await? {
             Hello::Who => say(&mut stream, &Welcome::Node(Box::new(self.about()))).await,
             Hello::Join { .. } => {
-                let why = "it is part of a cluster, and stays that".to_owned();
+                let why = "the node already belongs to a cluster".to_owned();
                 say(&mut stream, &Welcome::Refused { why }).await
             }
             Hello::Change { membership } => {
@@ -132,11 +135,11 @@ impl PeerDoor {
             }
             Hello::BeginAgain => {
                 let asked = self.of_cluster(caller).and_then(|()| {
-                    // One that was taken out only has to end.
+                    // A removed node only has to exit, so its certificates need not be valid.
                     if !self.is_removed() {
                         self.health.certificates.would_start()?;
                     }
-                    tracing::info!("another node of the cluster asks this one to begin again");
+                    tracing::info!("restarting at the request of a cluster member");
                     process::end_to_begin_again().map_err(|error| error.to_string())
                 });
                 say(&mut stream, &Welcome::from(asked)).await
@@ -167,16 +170,17 @@ impl PeerDoor {
                 let spoken = Protocols::OURS.with(protocol);
                 let admitted = self.peers.change.filter().admit(from.into(), configurations.map(Into::into));
                 let why = if cluster != membership.cluster {
-                    format!("it is of cluster {}, not of {cluster}", membership.cluster)
+                    format!("the node belongs to cluster {}, not to cluster {cluster}", membership.cluster)
                 } else if to.0 != me.0 {
-                    format!("here is node {}, not {to}: a directory was moved, or an address", NodeId(me.0))
+                    format!("this address belongs to node {}, not to node {to}. Check whether a data directory or an \
+                     address was moved", NodeId(me.0))
                 } else if from.0 != me.0 && admitted == Err(PeerRejection::NotMember) {
                     format!(
-                        "it knows no node {from} of this cluster. One that was replaced or taken out must not run any more; of a new one it hears in a \
-                         moment"
+                        "node {from} is not a member of this cluster. A removed or replaced node must be \
+                         stopped; a newly added node will be recognized shortly"
                     )
                 } else if from.0 == me.0 || !self.is_from(caller, from) {
-                    format!("it is not node {from} of this cluster")
+                    format!("the caller did not authenticate as node {from} of this cluster")
                 } else if let Err(PeerRejection::Conflict { local, peer }) = admitted {
                     format!(
                         "conflicting cluster configurations: node {to} has {local} and node {from} has {peer}. Run \
@@ -196,38 +200,39 @@ impl PeerDoor {
                         Lane::Asks => self.answer_asks((from.into(), protocol), stream).await,
                     };
                 } else {
-                    format!("version {version} is too far from {}: upgrade one version at a time", version::FULL)
+                    format!("version {version} is incompatible with version {}: upgrade one version at a time", version::FULL)
                 };
                 say(&mut stream, &Welcome::Refused { why: why.clone() }).await?;
-                Err(io::Error::other(format!("it was refused: {why}")))
+                Err(io::Error::other(format!("peer rejected: {why}")))
             }
         }
     }
 
-    /// Tells shards who shall lead.
+    /// Sends leadership commands to shards, if the caller is a cluster member.
     async fn order(&self, caller: Caller, orders: Vec<(ShardId, LeadOrder)>) -> Result<(), String> {
         self.of_cluster(caller)?;
         for (shard, order) in orders {
             let asked = self.store.send_here(None, shard, Op::Lead(order));
-            let reply = asked.map_err(|_| "it has too much to do: say that again".to_owned())?.await;
+            let reply = asked.map_err(|_| "the node is overloaded; run the command again".to_owned())?.await;
             if !matches!(reply, Reply::Done) {
                 return Err(
-                    "it does not lead that group, is handing one over, or the other node lacks some of it".to_owned()
+                    "the node does not lead the group, a leadership transfer is in progress, or the target has \
+                     not caught up".to_owned()
                 );
             }
         }
         Ok(())
     }
 
-    /// Refuses whoever has no node's key.
+    /// Rejects a caller that did not authenticate with the key of a current member.
     fn of_cluster(&self, caller: Caller) -> Result<(), String> {
         let Peers { membership, change, .. } = &self.peers;
         let mut nodes = membership.nodes.iter().filter(|node| change.filter().is_member(node.id.into()));
         let is_one = nodes.any(|node| caller == Caller::Known(node.key));
-        is_one.then_some(()).ok_or_else(|| "only a node of the cluster may ask for that".to_owned())
+        is_one.then_some(()).ok_or_else(|| "only a cluster member may send this request".to_owned())
     }
 
-    /// A node that is part of the cluster now.
+    /// Returns the member with this ID, unless it was removed or replaced.
     fn member(&self, node: NodeId) -> Option<&Member> {
         let Peers { membership, change, .. } = &self.peers;
         membership.member(node.into()).filter(|member| change.filter().is_member(member.id.into()))
@@ -238,7 +243,7 @@ impl PeerDoor {
         !self.peers.change.filter().is_member(self.peers.me)
     }
 
-    /// Whether a connection was opened by this node.
+    /// Returns whether the caller is authenticated as `node`.
     fn is_from(&self, caller: Caller, node: NodeId) -> bool {
         self.member(node).is_some_and(|member| match caller {
             Caller::Known(key) => key == member.key,
@@ -247,7 +252,9 @@ impl PeerDoor {
         })
     }
 
-    /// Groups in which this node has no say yet. A shard that has not begun has a say in none: it must not be taken for one that has in all.
+    /// Returns the number of groups in which this node does not vote yet.
+    ///
+    /// Derived from the voting groups, so that a shard that has not started counts as non-voting in all of its groups.
     fn mute_count(&self) -> u64 {
         let voting: u64 = self.health.shards().iter().map(|shard| shard.groups.voting_count).sum();
         (self.peers.leaders.groups().count() as u64).saturating_sub(voting)
@@ -256,7 +263,7 @@ impl PeerDoor {
     pub(super) fn about(&self) -> About {
         let leader = |group| Some((group, NodeId(self.peers.leaders.of(group)?.0)));
         let groups_count = self.peers.leaders.groups().count() - 1;
-        let groups_count = u32::try_from(groups_count).expect("groups are numbered with 32 bits");
+        let groups_count = u32::try_from(groups_count).expect("group IDs have 32 bits");
         let shown = self.peers.leaders.shown();
         About {
             cluster: Some((*self.peers.membership).clone()),
@@ -269,7 +276,9 @@ impl PeerDoor {
             is_resting: self.health.shards().iter().any(|shard| shard.groups.is_resting),
             conditions: self.health.conditions(),
             not_ready: self.health.readiness.check().err().map(|why| why.to_string()),
+            not_ready_secs: self.health.readiness.not_ready_secs(),
             unreachable: self.peers.connectivity.unreachable(),
+            unreachable_secs: self.peers.connectivity.unreachable_secs(),
             tier: self.health.tier().place(),
             led: shown.iter().flat_map(|shard| &shard.led).map(Led::from).collect(),
             copied: shown.iter().filter_map(|shard| Some(shard.copied?.0)).collect(),
@@ -296,7 +305,7 @@ impl PeerDoor {
         }
     }
 
-    /// Gives shards what another node says, as fast as they take it.
+    /// Delivers a peer's Raft messages to the shards. A full shard queue applies backpressure to the connection.
     async fn hear_mail(&self, from: ReplicaId, stream: impl AsyncRead + Unpin) -> io::Result<()> {
         let mut inbox = Inbox::new(stream);
         while let Some(bytes) = inbox.next().await? {
@@ -313,7 +322,7 @@ impl PeerDoor {
         Ok(())
     }
 
-    /// Answers requests of another node's clients.
+    /// Serves the client requests that a peer forwards on this connection.
     async fn answer_asks(&self, (from, protocol): (ReplicaId, u16), stream: Channel) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let (answers, open) = (Rc::new(self.peers.outbox(from)), Rc::new(Open::default()));
@@ -383,7 +392,7 @@ impl PeerDoor {
     }
 }
 
-/// An answer that a node of this protocol understands.
+/// Replaces a failure that the peer's protocol version does not define with the closest older one.
 fn known_to(protocol: u16, reply: Reply) -> Reply {
     let Reply::Failed(failure) = &reply else { return reply };
     let former = if protocol < Protocols::CLASSES && matches!(failure, Failure::Elsewhere(_)) {
@@ -403,14 +412,14 @@ fn known_to(protocol: u16, reply: Reply) -> Reply {
 }
 
 fn not_understood() -> io::Error {
-    io::Error::other("it says what this version does not know")
+    io::Error::other("the peer sent a message that this version cannot decode")
 }
 
-/// How often a newcomer looks whether it is one.
+/// Interval at which a non-voting node checks whether it has caught up.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
-/// Time for descriptors to come free.
+/// Delay after a failed accept, which gives file descriptors time to be released.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Before a shard that has enough to do is told the next thing.
+/// Delay before delivery to a shard with a full queue is retried.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
-/// Entries that another replica may lack and still be with this one: those under way.
+/// Number of entries that a replica may lag and still count as caught up. Allows for the entries in flight.
 pub(super) const LAG_MAX: u64 = 32;

@@ -1,5 +1,6 @@
-//! A node waits until somebody makes it part of a cluster (`millrace cluster init`): one with an empty directory does nothing else, and one
-//! that has data serves meanwhile.
+//! Cluster bootstrap: a node listens on its peer address until `millrace cluster init`, `add` or `replace` admits it.
+//!
+//! A node with an empty data directory does nothing else in the meantime. A node that has data serves standalone.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ use crate::peers::identity::{Identity, JoinCode};
 use crate::peers::membership::{Mark, Membership, NodeId};
 use crate::settings::Settings;
 
-/// A node that waits. Its address is taken.
+/// A node that has bound its peer address and waits to join a cluster.
 pub(super) struct Founding {
     waiting: Waiting,
     address: SocketAddr,
@@ -37,15 +38,16 @@ struct Waiting {
     /// The value of `--tier`.
     tier_url: String,
     identity: Arc<Identity>,
-    /// What whoever asks has to know, where others than those on this machine can.
+    /// The code that a join request must present. `None` if the node listens on loopback and has no join secret.
     code: Option<JoinCode>,
 }
 
 impl Founding {
-    /// Says how the cluster is made.
+    /// Binds the peer address and prints the instructions for creating the cluster.
     ///
     /// # Errors
-    /// When the address cannot be had. The text is for the operator.
+    ///
+    /// A message for the operator, if the address cannot be bound.
     pub(super) fn new(
         address: SocketAddr,
         (directory, identity): (&Recorded, &Arc<Identity>),
@@ -53,7 +55,7 @@ impl Founding {
         has_data: bool,
     ) -> Result<Self, String> {
         let Settings { data, zone, .. } = settings;
-        let failed = |error: io::Error| format!("cannot wait for a cluster on {address}: {error}");
+        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
         let (id, key) = (NodeId(directory.replica_id().0), identity.fingerprint());
         let (zone, tier) = (zone.to_owned(), tier.map(str::to_owned));
         let join = Join::of(settings)?;
@@ -70,34 +72,38 @@ impl Founding {
         let (data, tier_url) = (data.clone(), settings.tier.clone());
         let waiting = Waiting { about, shards_count, data, tier_url, identity: Arc::clone(identity), code };
         let (address, mut listeners) = bind(address, 1).map_err(failed)?;
-        let listener = listeners.pop().expect("one was asked for");
-        tracing::info!(%address, node = %id, "waiting to become part of a cluster");
+        let listener = listeners.pop().expect("one listener was requested");
+        tracing::info!(%address, node = %id, "waiting to join a cluster");
         let code = code.map(|code| format!("{}@", code.to_argument())).unwrap_or_default();
         if let Some(join) = join {
             join.begin(id).map_err(failed)?;
             log::print(format!(
-                "node {id} waits on {address} for the others of --join\nfor `millrace cluster add` or `replace` it is {code}{address}\n"
+                "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` \
+                 or `replace` instead, pass {code}{address}\n"
             ));
             return Ok(Self { waiting, address, listener });
         }
         let text = if has_data {
-            format!("serves alone, and waits on {address} for others: start them with new directories, then run")
+            format!("is serving standalone and waiting on {address} to join a cluster. Start the other nodes with empty \
+             data directories, then run:")
         } else {
-            format!("waits on {address} for its cluster: start the others, then run")
+            format!("is waiting on {address} to join a cluster. Start the other nodes, then run:")
         };
         log::print(format!(
-            "node {id} {text}\nmillrace cluster init {code}{address} …\nor, for a cluster that there is, `millrace cluster add` or `replace`\n"
+            "node {id} {text}\nmillrace cluster init {code}{address} …\nto join an existing cluster, use \
+             `millrace cluster add` or `replace`\n"
         ));
         Ok(Self { waiting, address, listener })
     }
 
-    /// Returns the membership once it is recorded.
+    /// Blocks until the node has joined a cluster, and returns the recorded membership.
     ///
     /// # Errors
-    /// When the system refuses. The text is for the operator.
+    ///
+    /// A message for the operator, if the runtime or the listener cannot be set up.
     pub(super) fn end(self) -> Result<Membership, String> {
         let Self { waiting, address, listener } = self;
-        let failed = |error: io::Error| format!("cannot wait for a cluster on {address}: {error}");
+        let failed = |error: io::Error| format!("cannot listen for cluster bootstrap on {address}: {error}");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let (joined, mut membership) = mpsc::channel(1);
         let waiting = Arc::new(waiting);
@@ -113,7 +119,7 @@ impl Founding {
                             strangers.came(strangers.name(), task.abort_handle());
                         }
                         Err(error) => {
-                            tracing::warn!("cannot take in who comes to the port for other nodes: {error}. It tries again");
+                            tracing::warn!(%error, "failed to accept a peer connection; retrying");
                             tokio::time::sleep(ACCEPT_PAUSE).await;
                         }
                     },
@@ -124,28 +130,29 @@ impl Founding {
 }
 
 impl Waiting {
-    /// Why it does not become one of them, if there is a reason.
+    /// Returns the reason for rejecting a join request, if there is one.
     fn refusal(&self, membership: &Membership, code: Option<&str>) -> Option<String> {
         let Self { about, shards_count, code: ours, .. } = self;
         if ours.is_some_and(|ours| !code.is_some_and(|code| ours.is(code))) {
-            return Some(format!("it takes the code that node {} shows where it was started: CODE@ADDRESS", about.id));
+            return Some(format!("the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {} printed at start-up", about.id));
         }
         let Some(me) = membership.member(about.id.into()).filter(|me| me.key == about.key) else {
-            return Some(format!("this is node {}, and the cluster has none of that name", about.id));
+            return Some(format!("this is node {}, which is not in the proposed membership", about.id));
         };
         if let Some(Err(why)) = Certified::in_force().map(|certified| certified.is_for(&me.address)) {
-            return Some(format!("its peer-cert is not for that address: {why}"));
+            return Some(format!("the node's --peer-cert is not valid for that address: {why}"));
         }
         if about.has_data && membership.origin.is_none_or(|origin| origin.node != about.id) {
             return Some(
-                "it has data, which nobody would get: `millrace cluster init` of this version knows how".to_owned(),
+                "the node has data that the cluster would not replicate. Run `millrace cluster init` with the \
+                 same version as the node".to_owned(),
             );
         }
         let groups = membership.origin.map_or(about.groups_count, |origin| origin.groups_count);
         (groups < u32::from(*shards_count)).then(|| {
             format!(
-                "it has {shards_count} shards, and the cluster {groups} groups: start it with `--shards {groups}` or fewer, \
-                 and a new directory"
+                "the node has {shards_count} shards, but the cluster has only {groups} groups. Start it with \
+                 `--shards {groups}` or fewer and an empty data directory"
             )
         })
     }
@@ -157,9 +164,9 @@ async fn answer(waiting: Arc<Waiting>, stream: TcpStream, joined: mpsc::Sender<M
         match hear(&mut stream).await? {
             Hello::Who => say(&mut stream, &Welcome::Node(Box::new(waiting.about.clone()))).await,
             Hello::Join { membership, code } => {
-                // Two may ask at once: it becomes part of what the first one has made.
+                // If two join requests arrive concurrently, the first one wins.
                 let turn = joined.try_reserve();
-                let is_taken = turn.is_err().then(|| "it is becoming part of a cluster just now".to_owned());
+                let is_taken = turn.is_err().then(|| "the node is already joining a cluster".to_owned());
                 if let Some(why) = is_taken.or_else(|| waiting.refusal(&membership, code.as_deref())) {
                     return say(&mut stream, &Welcome::Refused { why }).await;
                 }
@@ -172,7 +179,7 @@ async fn answer(waiting: Arc<Waiting>, stream: TcpStream, joined: mpsc::Sender<M
                     Mark::newcomer(&waiting.data).begin()?;
                 }
                 membership.record(&waiting.data)?;
-                // Whoever asks again, since this is lost, is told by the node as it serves.
+                // If this response is lost, a retry finds the node serving as a member.
                 let said = say(&mut stream, &Welcome::Joined).await;
                 turn.into_iter().for_each(|turn| turn.send(membership.clone()));
                 said
@@ -183,12 +190,12 @@ async fn answer(waiting: Arc<Waiting>, stream: TcpStream, joined: mpsc::Sender<M
             | Hello::Rest { .. }
             | Hello::Move { .. }
             | Hello::Count => {
-                let why = "it is not part of a cluster yet".to_owned();
+                let why = "the node has not joined a cluster yet".to_owned();
                 say(&mut stream, &Welcome::Refused { why }).await
             }
         }
     };
     if let Err(error) = answered.await {
-        tracing::info!("somebody came to the port for other nodes and was not understood: {error}");
+        tracing::info!(%error, "handshake failed on the peer port");
     }
 }

@@ -1,8 +1,12 @@
-//! A node that was alone, and has data, gets others (`millrace cluster init`). First they learn: they get all there is, and nothing waits for them.
-//! Then the node counts their votes, and when it leads again all that it had acknowledged alone is on most disks. Only then do the others
-//! hear that they may vote and lead (ADR 0018). Until all have, they get nothing that is not durable here: nobody else could lead.
+//! Learner promotion, when a standalone node with data (the origin) becomes a cluster (ADR 0018).
 //!
-//! The node does that by itself, and goes on where it was when it is started anew.
+//! 1. The other nodes join as learners. They replicate all data, and commits do not wait for them.
+//! 2. The origin restarts and counts their votes. Once it leads again, a quorum has everything that it acknowledged
+//!    while standalone.
+//! 3. Only then do the other nodes record that they may vote and lead.
+//!
+//! Until all nodes are voters, no other node could lead, so the origin sends only entries that it has already synced.
+//! The origin runs these steps by itself, and resumes them after a restart.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +19,7 @@ use crate::peers::handshake::Hello;
 use crate::peers::membership::{Member, Membership};
 use crate::process;
 
-/// Ends when all have a vote, or nobody waits for one.
+/// Promotes the learners if this node is the origin. Returns when all nodes are voters, or when a restart is due.
 pub(crate) async fn grow(door: Rc<PeerDoor>) {
     let membership = &door.peers.membership;
     let Some(origin) = membership.origin.filter(|origin| origin.node.0 == door.peers.me.0) else { return };
@@ -23,10 +27,10 @@ pub(crate) async fn grow(door: Rc<PeerDoor>) {
         while !door.has_company() || door.health.certificates.would_start().is_err() {
             tokio::time::sleep(LOOK).await;
         }
-        tracing::info!("the other nodes have what this one had: they get their votes, and it begins again");
+        tracing::info!("learners caught up; promoting them and restarting");
         let taken = door.peers.change.take(membership, &grown);
         if let Err(why) = taken.and_then(|()| process::end_to_begin_again().map_err(|error| error.to_string())) {
-            tracing::error!("the other nodes get no votes: {why}");
+            tracing::error!(error = %why, "failed to promote learners");
         }
         return;
     }
@@ -43,25 +47,26 @@ pub(crate) async fn grow(door: Rc<PeerDoor>) {
         if answered.iter().all(have_all_votes) && door.health.certificates.would_start().is_ok() {
             return finish(&door);
         }
-        // Once one of them has its vote, this node did lead.
+        // If any node has been promoted, the origin has already led all groups with the new voters.
         let may_vote = answered.iter().any(have_all_votes) || door.leads_all();
         if let Some(node) = without_vote.filter(|_| may_vote) {
             match give_vote(&door, node).await {
-                Ok(()) => tracing::info!(node = %node.id, "it has its vote"),
-                Err(why) => tracing::warn!(node = %node.id, "it has no vote yet: {why}"),
+                Ok(()) => tracing::info!(node = %node.id, "learner promoted to voter"),
+                Err(why) => tracing::warn!(node = %node.id, error = %why, "failed to promote learner; retrying"),
             }
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// From now on others may lead, and get entries while they are being written here.
+/// Removes the origin's marker and restarts. Afterwards other nodes may lead, and the origin replicates entries in
+/// parallel with its own write.
 fn finish(door: &PeerDoor) {
     let Peers { change, .. } = &door.peers;
     if change.first().is_there() {
-        tracing::info!("all nodes have their votes: this one begins again for the last time");
+        tracing::info!("all learners promoted; restarting to complete the change");
         if let Err(error) = change.first().end().and_then(|()| process::end_to_begin_again()) {
-            tracing::warn!("it stays slower than it has to be until its next start: {error}");
+            tracing::warn!(%error, "restart after learner promotion failed; appends are slower until you restart this node");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `millrace cluster init`: nodes that wait become a cluster.
+//! `millrace cluster init`: creates a cluster from nodes that are waiting to join one.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,14 +9,18 @@ use crate::peers::handshake::About;
 use crate::peers::identity::random;
 use crate::peers::membership::{ClusterId, Member, Membership, Origin};
 
-/// The first is the last to join, but for one that has data. What an earlier call has begun is brought to its end.
+/// Creates the cluster, or completes an interrupted attempt.
+///
+/// The nodes join in reverse order, except that a node with data joins last.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if a node is unreachable or cannot join.
 pub(super) async fn init(seats: &[Seat], encrypt: bool) -> Result<String, String> {
     if !matches!(seats.len(), 3 | 5) {
         return Err(format!(
-            "a cluster has three nodes, and bears the loss of one, or five, and bears that of two: here are {}",
+            "a cluster needs three nodes (tolerates one failure) or five (tolerates two), but the number of \
+             addresses is {}",
             seats.len()
         ));
     }
@@ -26,15 +30,15 @@ pub(super) async fn init(seats: &[Seat], encrypt: bool) -> Result<String, String
     }
     let ids: BTreeSet<_> = found.iter().map(|about| about.id).collect();
     if ids.len() < found.len() {
-        return Err("two of the addresses lead to the same node".to_owned());
+        return Err("two of the addresses belong to the same node".to_owned());
     }
     let clusters: BTreeSet<_> = found.iter().filter_map(|about| Some(about.cluster.as_ref()?.cluster)).collect();
     if clusters.len() > 1 {
-        let of = |about: &About| Some(format!("{} of {}", about.id, about.cluster.as_ref()?.cluster));
+        let of = |about: &About| Some(format!("node {} in cluster {}", about.id, about.cluster.as_ref()?.cluster));
         let of: Vec<_> = found.iter().filter_map(of).collect();
         return Err(format!(
-            "they belong to different clusters, as two calls of `init` at once leave them: {}. Start those without data anew, with new directories, \
-             and say this once",
+            "the nodes belong to different clusters, which concurrent runs of `init` can cause: {}. Restart the \
+             nodes that have no data with empty data directories, and run this command once",
             of.join(", ")
         ));
     }
@@ -48,38 +52,40 @@ pub(super) async fn init(seats: &[Seat], encrypt: bool) -> Result<String, String
         Some(other) => {
             let known: Vec<_> = other.nodes.iter().map(|node| format!("{} at {}", node.id, node.address)).collect();
             return Err(format!(
-                "some of them belong to cluster {} already, whose nodes are {}. If one of these is lost, let another take its place with \
-                 `millrace cluster replace`; to have more nodes, say `millrace cluster add`; to begin anew, give those without data new directories",
+                "some of the nodes already belong to cluster {}, whose members are {}. To replace a lost \
+                 member, run `millrace cluster replace`. To add nodes, run `millrace cluster add`. To start \
+                 over, give the nodes that have no data empty data directories",
                 other.cluster,
                 known.join(", ")
             ));
         }
     };
     let mut to_join: Vec<_> = found.iter().zip(seats).filter(|(about, _)| about.cluster.is_none()).rev().collect();
-    // Whoever has data goes on alone until all others are there.
+    // A node with data stays standalone until all other nodes have joined.
     to_join.sort_by_key(|(about, _)| about.has_data);
     for (about, seat) in to_join {
         join(seat, about, &membership).await?;
     }
-    let mut text = format!("cluster {} has {} nodes: clients may use any of them", membership.cluster, seats.len());
+    let mut text = format!("cluster {} has {} nodes; clients can connect to any of them", membership.cluster, seats.len());
     if let (Some(Origin { node, .. }), Some(seat)) = (membership.origin, seats.first()) {
         let _ = write!(
             text,
-            "\nThe others get what node {node} has: `millrace cluster status {}` says when they have it. Until then all is lost with that node",
+            "\nThe other nodes are replicating the data of node {node}. Until `millrace cluster status {}` \
+             reports HEALTHY, losing that node loses all data",
             seat.address
         );
     }
     Ok(text)
 }
 
-/// The node whose data the others get, if one has any.
+/// Returns the node whose data the other nodes will replicate, if any node has data.
 fn origin(found: &[About]) -> Result<Option<Origin>, String> {
     let mut with_data = found.iter().filter(|about| about.has_data);
     let first = with_data.next();
     if let (Some(first), Some(second)) = (first, with_data.next()) {
         return Err(format!(
-            "node {} and node {} both have data, and a cluster has one truth: start one of them with a new directory, and copy what it has \
-             with a client",
+            "nodes {} and {} both have data, but a cluster can start from only one. Start one of them with an \
+             empty data directory, and copy its streams with a client",
             first.id, second.id
         ));
     }
@@ -89,7 +95,8 @@ fn origin(found: &[About]) -> Result<Option<Origin>, String> {
         && !is_begun
     {
         return Err(format!(
-            "node {} has {} groups and node {} has {}: a cluster has the same on all. Start one of them with a new directory",
+            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start one of \
+             them with an empty data directory",
             found[0].id, found[0].groups_count, other.id, other.groups_count
         ));
     }

@@ -1,5 +1,7 @@
-//! `millrace serve --join`: nodes that are started with the same addresses become a cluster without anybody's command. The one at the first address
-//! does what `millrace cluster init` does, as soon as all wait. In place of the codes that they would show to an operator they have a secret in common.
+//! Automatic cluster bootstrap with `millrace serve --join`.
+//!
+//! All nodes are started with the same list of addresses. Once they are all up, the node at the first address runs the
+//! equivalent of `millrace cluster init`. A shared secret replaces the join codes that an operator would pass.
 
 use std::time::Duration;
 
@@ -9,27 +11,30 @@ use crate::peers::identity::JoinSecret;
 use crate::peers::membership::NodeId;
 use crate::settings::Settings;
 
-/// With whom.
+/// The settings for automatic bootstrap.
 pub(super) struct Join {
     addresses: Vec<String>,
-    /// None where all are on this machine.
+    /// `None` if all nodes are on this machine.
     pub(super) secret: Option<JoinSecret>,
 }
 
 impl Join {
-    /// What the settings say, if they say anything.
+    /// Returns `None` unless `--join` is set.
     ///
     /// # Errors
-    /// When the secret cannot be read. The text is for the operator.
+    ///
+    /// A message for the operator, if the join secret cannot be read.
     pub(super) fn of(settings: &Settings) -> Result<Option<Self>, String> {
         let (addresses, secret) = (settings.joined(), JoinSecret::read(&settings.join_secret_file)?);
         Ok((!addresses.is_empty()).then_some(Self { addresses, secret }))
     }
 
-    /// Begins it, on a thread that ends when the cluster is made, or is another node's to make.
+    /// Starts the bootstrap on a thread, which exits once the cluster exists or another node is responsible for
+    /// creating it.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the runtime or the thread cannot be created.
     pub(super) fn begin(self, me: NodeId) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("join".to_owned()).spawn(move || runtime.block_on(self.found(me))).map(drop)
@@ -39,7 +44,7 @@ impl Join {
         let mut told = String::new();
         while let Err(why) = self.try_to_found(me).await {
             if why != told {
-                tracing::warn!("no cluster yet: {why}");
+                tracing::warn!(reason = %why, "cluster not formed yet; retrying");
                 told = why;
             }
             tokio::time::sleep(PAUSE).await;
@@ -51,7 +56,8 @@ impl Join {
         if first.id != me || first.cluster.is_some() {
             return match first.cluster {
                 Some(cluster) if cluster.member(me.into()).is_none() => Err(format!(
-                    "cluster {} is there without this node: let it in with `millrace cluster replace`, or `add`",
+                    "cluster {} already exists without this node. Admit the node with `millrace cluster \
+                     replace` or `add`",
                     cluster.cluster
                 )),
                 Some(_) | None => Ok(()),
@@ -61,18 +67,19 @@ impl Join {
         for address in &self.addresses {
             let about = who(address).await?;
             if self.secret.as_ref().is_some_and(|secret| about.proof != Some(secret.proof(about.key))) {
-                return Err(format!("the node at {address} has another secret: give all the same --join-secret-file"));
+                return Err(format!("the node at {address} has a different join secret. Use the same --join-secret-file on all nodes"));
             }
             if about.has_data && about.id != me {
-                return Err(format!("the node at {address} has data: name it first in --join, on all nodes"));
+                return Err(format!("the node at {address} has data. List it first in --join on all nodes"));
             }
             seats.push(Seat {
                 code: self.secret.as_ref().map(|secret| secret.code(about.key)),
                 address: address.clone(),
             });
         }
-        // This node is the last to join: if it ends before, its next start goes on with it.
-        tracing::info!("{}", init(&seats, false).await?);
+        // This node joins last, so if it stops earlier, its next start resumes the bootstrap.
+        let summary = init(&seats, false).await?;
+        tracing::info!(%summary, "cluster formed");
         Ok(())
     }
 }

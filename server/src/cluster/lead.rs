@@ -1,4 +1,4 @@
-//! `millrace cluster drain` and `move-leader`: the operator says who leads.
+//! Manual leadership transfer: `millrace cluster drain` and `millrace cluster move-leader`.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,10 +12,11 @@ use super::seen::{Seen, leaders, look_at};
 use crate::peers::handshake::Hello;
 use crate::peers::membership::{Membership, NodeId};
 
-/// A node leads nothing any more, or again what it would. `data` is the directory of any node of the cluster.
+/// Transfers all leadership away from a node, or undoes that. `data` is the data directory of any member.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if the cluster needs the node for a quorum or the transfer times out.
 pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<String, String> {
     let (me, cluster) = member_of(data)?;
     let node = named(&cluster, node)?;
@@ -24,7 +25,7 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
     }
     ask(node, &me, &Hello::Rest { is_resting: !is_undone }).await?;
     if is_undone {
-        return Ok(format!("node {} leads again what its clients ask it for, and its part of the rest", node.id));
+        return Ok(format!("node {} is no longer drained and can lead groups again", node.id));
     }
     let begun = Instant::now();
     loop {
@@ -32,22 +33,22 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
         let lacking = if left == 0 { can_do_without(&cluster, node.id).await? } else { None };
         if left == 0 && lacking.is_none() {
             return Ok(format!(
-                "node {} leads nothing, and its clients are served: stop it whenever you like. It leads again after its next start, or with \
-                 --undo",
+                "node {} is drained and safe to stop. It leads no groups and still serves its clients. It can \
+                 lead again after a restart or --undo",
                 node.id
             ));
         }
         if let (true, Some(why)) = (begun.elapsed() > DRAIN_TIME_MAX, lacking) {
             return Ok(format!(
-                "node {} leads nothing, but {why}. If that is another one, clients wait for it once this one stops: wait until `millrace cluster \
-                 status` says that all is well",
+                "node {} is drained, but {why}. If another node is affected, requests stall once this node \
+                 stops. Wait until `millrace cluster status` reports HEALTHY",
                 node.id
             ));
         }
         if begun.elapsed() > DRAIN_TIME_MAX {
             return Err(format!(
-                "node {} still leads {left} groups, since no other node may take them: those that are there lack some of it, or are drained \
-                 as well (`millrace cluster status {}`). It goes on giving them away; --undo ends that",
+                "node {} still leads {left} groups, because the other nodes are behind or also drained (see \
+                 `millrace cluster status {}`). The drain continues in the background; cancel it with --undo",
                 node.id, node.address
             ));
         }
@@ -55,7 +56,9 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> Result<St
     }
 }
 
-/// Whether most nodes with a vote are there without this one, which is there, too. Returns what one of them lacks yet, if all of them are needed.
+/// Checks that `node` is up and that a quorum of voters is available without it.
+///
+/// If that quorum needs every remaining node and one of them has not caught up, returns a description of the lag.
 async fn can_do_without(cluster: &Membership, node: NodeId) -> Result<Option<String>, String> {
     let (seen, nodes) = (look_at(&cluster.nodes).await, cluster.voters().count());
     if seen.iter().all(|seen| seen.member.id != node || seen.about.is_none()) {
@@ -71,56 +74,58 @@ async fn can_do_without(cluster: &Membership, node: NodeId) -> Result<Option<Str
         }
         let lag = seen.iter().try_fold(0, |max, seen| Some(seen.about.as_ref()?.lag_entries?.max(max)));
         return Ok(match lag {
-            None => Some("not all nodes hear of each other".to_owned()),
-            Some(lag) => (lag > LAG_MAX).then(|| format!("a node lacks {lag} entries of a group")),
+            None => Some("some nodes cannot reach each other".to_owned()),
+            Some(lag) => (lag > LAG_MAX).then(|| format!("a replica is {lag} entries behind its leader")),
         });
     }
     let why = if 2 * up > nodes {
-        format!("without it only {others} of {nodes} nodes are there, and nobody is served then")
+        format!("without it only {others} of {nodes} voters are available, which is not a quorum")
     } else {
-        format!("only {up} of {nodes} nodes are there, and nobody is served now")
+        format!("only {up} of {nodes} voters are available, so the cluster already has no quorum")
     };
-    Err(format!("do not stop node {node}: {why}. Bring the others back first"))
+    Err(format!("do not stop node {node}: {why}. Bring the other nodes back first"))
 }
 
 fn is_down(node: NodeId) -> String {
-    format!("node {node} does not answer: it leads nothing now")
+    format!("node {node} is unreachable, so it leads no groups")
 }
 
-/// A group is led by this node for some minutes. `data` is the directory of any node of the cluster.
+/// Transfers the leadership of `group` to a node and pins it there for some minutes. `data` is the data directory of
+/// any member.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if the group or the node does not exist or the transfer times out.
 pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> Result<String, String> {
     let (me, cluster) = member_of(data)?;
     let to = named(&cluster, node)?;
     let groups_count = who(&to.address).await.map_err(|_| is_down(to.id))?.groups_count;
     if group > groups_count {
-        return Err(format!("there is no group {group}: they are 0 to {groups_count}"));
+        return Err(format!("group {group} does not exist: groups are numbered 0 to {groups_count}"));
     }
     let begun = Instant::now();
     loop {
         let leader = leaders(&look_at(&cluster.nodes).await, groups_count).get(&group).copied();
-        // The node that leads it by now is asked as well: it may have led it before, and has to keep it.
+        // Send the request even if the target already leads the group, because the request also pins the leadership.
         let asked = match leader.and_then(|leader| cluster.member(leader.into())) {
             Some(leader) => ask(leader, &me, &Hello::Move { group, to: to.id }).await,
-            None => Err(format!("group {group} has no leader now")),
+            None => Err(format!("group {group} currently has no leader")),
         };
         if leader == Some(to.id) && asked.is_ok() {
             return Ok(format!(
-                "node {} leads group {group}. After {} minutes it goes where its clients are",
+                "node {} now leads group {group}. Automatic leader placement resumes in {} minutes",
                 to.id,
                 LeadOrder::KEPT_MINUTES
             ));
         }
         if begun.elapsed() > MOVE_TIME_MAX {
-            return Err(asked.err().unwrap_or_else(|| format!("node {} was asked to lead it, and does not", to.id)));
+            return Err(asked.err().unwrap_or_else(|| format!("timed out waiting for node {} to take over leadership", to.id)));
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// Some groups may have a follower that is behind.
+/// Allows for groups whose followers must first catch up.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(100);

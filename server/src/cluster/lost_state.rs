@@ -1,8 +1,8 @@
 //! Restart of a node whose replicas have detected lost state.
 //!
 //! The handshake recognises most old backups (ADR 0026), but not one that is only seconds old. A leader's heartbeat can
-//! still prove that a replica lost entries. The whole data directory is then suspect, so the node writes the `damaged`
-//! marker and restarts. It does not vote in any group until it has caught up.
+//! still reveal that a replica lost entries. The whole data directory is then suspect, so the node writes the
+//! corruption marker and restarts. It does not vote in any group until it has caught up.
 
 use std::io;
 use std::rc::Rc;
@@ -17,8 +17,8 @@ pub(crate) async fn restart_on_lost_state(door: Rc<PeerDoor>) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     tracing::error!(
-        "this data directory is an old copy: it lacks entries that this node had acknowledged. The node restarts, and \
-         does not vote until it has caught up"
+        "stale data directory: entries that this node acknowledged are missing; restarting as non-voting until \
+         caught up"
     );
     while let Err(error) = mark_and_restart(&door).await {
         tracing::error!(%error, "failed to restart as non-voting; retrying");

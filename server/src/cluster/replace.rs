@@ -1,8 +1,12 @@
-//! `millrace cluster replace`: another node takes the place of one that is lost for good, while the rest serves.
+//! `millrace cluster replace`: replaces a permanently lost node while the cluster keeps serving.
 //!
-//! First all that are left record it, and listen to the lost one no more: whatever it had promised can be outvoted only from then on. Then
-//! the new one joins, and the others begin again, one after the other, to know it. Until it has all that they have, it has no say
-//! (`replication::Replica::is_mute`). Said again, it goes on where it was interrupted.
+//! 1. All surviving nodes record the new membership and fence the lost node. Only then may its earlier votes and
+//!    acknowledgements be overruled.
+//! 2. The new node joins.
+//! 3. The surviving nodes do a rolling restart to activate the membership.
+//!
+//! The new node is non-voting until it has caught up (`replication::Replica::is_mute`). The command is idempotent, and
+//! a rerun resumes an interrupted change.
 
 use std::io;
 use std::path::Path;
@@ -17,10 +21,11 @@ use crate::peers::handshake::{About, Hello, Welcome, hear, say};
 use crate::peers::identity::Identity;
 use crate::peers::membership::{Member, Membership, NodeId};
 
-/// `data` is the directory of a node that is left: its key is what the others believe. Of the lost ones the first is replaced.
+/// Replaces the node `lost`. `data` is the data directory of a surviving node, whose key authenticates the command.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if the change is not safe or a node does not take part.
 pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), seat: &Seat) -> Result<String, String> {
     let (me, local) = member_of(data)?;
     let now = latest(local, &me).await;
@@ -37,8 +42,8 @@ pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), s
         have_one_tier([&about, &successor])?;
         if about.mute_count > 0 && next.has_vote(node) && successor.cluster.is_none() {
             return Err(format!(
-                "node {} lacks something itself, and has no say before it has that: with a new node beside it no majority would be left. Say \
-                 this again when `millrace cluster status` no longer says so",
+                "node {} is still catching up and is non-voting, so another new node would leave no quorum. Run \
+                 this command again once `millrace cluster status` shows that it has caught up",
                 node.id
             ));
         }
@@ -53,49 +58,51 @@ pub(super) async fn replace(data: &Path, (lost, also_lost): (&str, &[String]), s
     let (id, address) = (successor.id, &seat.address);
     let is_learner = next.member(id.into()).is_some_and(|node| node.is_learner);
     let vote =
-        if is_learner { ". As the one before it has no vote yet: `millrace cluster add` gives it one" } else { "" };
+        if is_learner { ". Like the node that it replaces, it is a learner: run `millrace cluster add` to promote it" } else { "" };
     let also = match &gone[..] {
         [] => String::new(),
         gone => format!(
-            ". Then replace {} as well: until that is done the cluster bears no further loss, and neither of the lost nodes may ever come back",
+            ". Next, replace {}. Until then the cluster cannot tolerate another failure. Never restart any of \
+             the lost nodes",
             gone.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" and ")
         ),
     };
     Ok(format!(
-        "node {id} at {address} has taken its place, and gets what it lacks: `millrace cluster status {address}` says when it has all{vote}{also}"
+        "node {id} at {address} has replaced the lost node and is catching up. Follow its progress with \
+         `millrace cluster status {address}`{vote}{also}"
     ))
 }
 
-/// The cluster with the new node in it.
+/// Returns the membership in which `successor` replaces `lost`.
 async fn changed(now: &Membership, lost: &str, successor: &About, seat: &Seat) -> Result<Membership, String> {
     if let Some(member) = now.member(successor.id.into()) {
         if member.address != seat.address {
             return Err(format!(
-                "node {} is part of a cluster already, at {}, and its address cannot be changed. Start it at that \
-                 address, or replace it with a node that has a new data directory",
+                "node {} is already a cluster member at {}, and its address cannot be changed. Start it at that \
+                 address, or replace it with a node that has an empty data directory",
                 member.id, member.address
             ));
         }
         // A node can replace another at the same address, so only its id shows that it was named as the lost one.
         let is_lost_gone = named(now, lost).map_or(true, |node| node == member && node.address == lost);
         if now.changes > 0 && is_lost_gone {
-            // An earlier call came so far.
+            // An earlier run has already recorded this change.
             return Ok(now.clone());
         }
     }
     let lost = named(now, lost)?;
     if now.origin.is_some_and(|origin| origin.is_alone && origin.node == lost.id) {
         return Err(format!(
-            "node {} alone has all that there is, because it has not promoted any other node yet. Recover it from a \
-             backup, or with `millrace restore`",
+            "node {} has the only complete copy of the data, because it has not promoted any other node yet. \
+             Recover it from a backup, or with `millrace restore`",
             lost.id
         ));
     }
     if successor.cluster.is_some() || now.member(successor.id.into()).is_some() {
-        return Err(format!("node {} is part of a cluster already: start one with a new data directory", successor.id));
+        return Err(format!("node {} already belongs to a cluster. Start the new node with an empty data directory", successor.id));
     }
     if successor.has_data {
-        return Err(format!("node {} has data: start one with a new data directory", successor.id));
+        return Err(format!("node {} has data. Start the new node with an empty data directory", successor.id));
     }
     is_lost(lost).await?;
     Ok(now.with(lost.id, seat.member(successor)))
@@ -104,15 +111,17 @@ async fn changed(now: &Membership, lost: &str, successor: &About, seat: &Seat) -
 async fn is_lost(node: &Member) -> Result<(), String> {
     if is_up(node).await? {
         return Err(format!(
-            "node {} answers. Stop it first, and never start it again: it is not missed only then",
+            "node {} is still running. Stop it permanently, and run this command again",
             node.id
         ));
     }
     Ok(())
 }
 
-/// The nodes that are lost beside `lost`, and take no part in what becomes of that one. As long as neither comes back, and most of those with a vote are
-/// left, any majority of the nodes before it and any behind it have a node in common.
+/// Resolves the nodes that are lost in addition to `lost` and therefore take no part in the change.
+///
+/// This is safe as long as none of them returns and a majority of the voters survives: every old quorum then intersects
+/// every new quorum.
 pub(super) async fn lost_as_well(now: &Membership, lost: &str, also_lost: &[String]) -> Result<Vec<NodeId>, String> {
     let mut gone = Vec::new();
     for name in also_lost {
@@ -124,7 +133,7 @@ pub(super) async fn lost_as_well(now: &Membership, lost: &str, also_lost: &[Stri
     let (left, all) = (now.voters().filter(is_left).count(), now.voters().count());
     if !gone.is_empty() && 2 * left <= all {
         return Err(format!(
-            "without them {left} of {all} nodes with a vote are left, and that is no majority: bring one of them back"
+            "only {left} of {all} voters would remain, which is not a quorum. Bring one of the lost nodes back"
         ));
     }
     Ok(gone)
@@ -133,12 +142,13 @@ pub(super) async fn lost_as_well(now: &Membership, lost: &str, also_lost: &[Stri
 fn all_take_part(unheard: Unheard) -> String {
     let Unheard::Away(why) = unheard else { return unheard.into() };
     format!(
-        "all nodes that are left have to take part: {why}. If it is lost, take it out first: `millrace cluster replace`, or `remove`. If several are \
-         lost, name the others there with `--also-lost`"
+        "all remaining nodes must be up for a membership change: {why}. If that node is lost, run `millrace \
+         cluster replace` or `remove` for it first. If several nodes are lost, list the others with \
+         `--also-lost`"
     )
 }
 
-/// What an earlier call has begun, and was interrupted in, these nodes bring to its end: only then does another change follow from it.
+/// Completes an interrupted membership change on `nodes`. A new change may start only after that.
 pub(super) async fn catch_up<'a>(
     nodes: impl IntoIterator<Item = &'a Member>,
     me: &Identity,
@@ -165,7 +175,7 @@ pub(super) async fn catch_up<'a>(
     Ok(())
 }
 
-/// What a node says of itself. It may be beginning again, as a call that was interrupted has asked it to.
+/// Fetches a node's status, with retries, because an interrupted command may have made the node restart.
 async fn hear_soon(node: &Member) -> Result<About, Unheard> {
     let begun = Instant::now();
     loop {
@@ -176,19 +186,20 @@ async fn hear_soon(node: &Member) -> Result<About, Unheard> {
     }
 }
 
-/// The node of a data directory, and what it has recorded of its cluster: its key is what the others believe.
+/// Loads the identity and the membership from a data directory. The identity's key authenticates the command.
 pub(super) fn member_of(data: &Path) -> Result<(Arc<Identity>, Membership), String> {
     let membership = Membership::load(data)?.ok_or_else(|| {
-        format!("{} belongs to no node of a cluster: run this beside one of them, with its --data", data.display())
+        format!("{} is not the data directory of a cluster member. Run this command on a member's machine, and pass \
+         that member's --data", data.display())
     })?;
     Ok((Identity::of(data)?, membership))
 }
 
-/// The node that an operator means by its id or its address.
+/// Finds a member by its ID or its address.
 pub(super) fn named<'a>(cluster: &'a Membership, name: &str) -> Result<&'a Member, String> {
     cluster.nodes.iter().find(|node| is_named(node, name)).ok_or_else(|| {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| format!("{} at {}", node.id, node.address)).collect();
-        format!("the cluster has no node {name}. Its nodes are {}", nodes.join(", "))
+        format!("the cluster has no node {name}. Its members are {}", nodes.join(", "))
     })
 }
 
@@ -196,12 +207,12 @@ fn is_named(node: &Member, name: &str) -> bool {
     node.id.to_string() == name || node.address == name
 }
 
-/// Asks a node for something as one of its own.
+/// Sends an administrative request to a node, authenticated as the member `me`.
 pub(super) async fn ask(node: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
     done(&node.address, answer(node, me, hello).await)
 }
 
-/// The same for what may be asked twice, of a node that may be beginning again.
+/// Sends an idempotent administrative request, with retries while the node may be restarting.
 async fn ask_soon(node: &Member, me: &Identity, hello: &Hello) -> Result<(), String> {
     let begun = Instant::now();
     loop {
@@ -223,15 +234,15 @@ async fn answer(Member { address, key, .. }: &Member, me: &Identity, hello: &Hel
 fn done(address: &str, answered: io::Result<Welcome>) -> Result<(), String> {
     match answered {
         Ok(Welcome::Done) => Ok(()),
-        Ok(Welcome::Refused { why }) => Err(format!("the node at {address} refuses it: {why}")),
+        Ok(Welcome::Refused { why }) => Err(format!("the node at {address} rejected the request: {why}")),
         Ok(Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } | Welcome::Forgotten { .. }) => {
-            Err(format!("{address} is confused"))
+            Err(format!("the node at {address} sent an unexpected response"))
         }
-        Err(error) => Err(format!("{address} was not heard of again: {error}. Say the same once more")),
+        Err(error) => Err(format!("no response from {address}: {error}. Run this command again")),
     }
 }
 
-/// All of these record what comes next; it is in force after their next start.
+/// Records the membership `next` on all `nodes`. Each node activates it at its next start.
 pub(super) async fn record<'a>(
     nodes: impl IntoIterator<Item = &'a Member>,
     me: &Identity,
@@ -248,7 +259,7 @@ pub(super) async fn record<'a>(
     Ok(())
 }
 
-/// Returns when a node serves with the new cluster in force.
+/// Restarts a node if necessary, and waits until `next` is active there and all groups have leaders.
 pub(super) async fn begin_again(node: &Member, me: &Identity, next: &Membership) -> Result<(), String> {
     restart(node, me, next, |about| about.leaders.len() == about.groups_count as usize + 1).await
 }
@@ -263,7 +274,8 @@ async fn restart(node: &Member, me: &Identity, next: &Membership, is_ready: fn(&
     while !hear_from(node).await.is_ok_and(|about| is_so(&about) && is_ready(&about)) {
         if begun.elapsed() > BEGIN_TIME_MAX {
             return Err(format!(
-                "node {} at {} has not come back since it was asked to begin again: see its log, start it, and say the same once more",
+                "node {} at {} did not come back after the requested restart. Check its log, start it, and run \
+                 this command again",
                 node.id, node.address
             ));
         }
@@ -272,8 +284,8 @@ async fn restart(node: &Member, me: &Identity, next: &Membership, is_ready: fn(&
     Ok(())
 }
 
-/// A node replays its log when it begins.
+/// Long enough for a node to replay its log.
 const BEGIN_TIME_MAX: Duration = Duration::from_secs(300);
 const LOOK: Duration = Duration::from_millis(50);
-/// A node that begins again is away for a moment.
+/// Time for which requests to an unreachable node are retried, because it may be restarting.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);

@@ -1,9 +1,12 @@
-//! `millrace cluster add` and `remove`: a cluster has more nodes, or fewer, while it serves.
+//! `millrace cluster add` and `remove`: single-server membership changes while the cluster keeps serving.
 //!
-//! New ones learn first: they get what there is, and nobody counts them. Then one after the other gets its vote. Each step is recorded by all
-//! nodes before one of them begins again with it, and the next waits until all run with it and serve: what was committed before is on a majority
-//! of the nodes behind it then, and any two majorities have a node in common. All nodes are told in the same order, so that of two operators
-//! who want different things only one gets past the first.
+//! New nodes join as learners, which replicate data but do not count towards a quorum. They are then promoted one at a
+//! time. All nodes record a step before any node restarts with it, and the next step waits until all nodes have
+//! activated it and serve. At that point everything committed earlier is on a majority of the new voters, and any two
+//! majorities intersect.
+//!
+//! Every run contacts the nodes in the same order, so of two conflicting commands only one gets past the first node.
+//! See Ongaro's dissertation, section 4.1, and ADR 0019.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,10 +21,11 @@ use crate::peers::handshake::{About, Hello};
 use crate::peers::identity::Identity;
 use crate::peers::membership::{Member, Membership};
 
-/// `data` is the directory of a node of the cluster.
+/// Adds nodes as learners and promotes them. `data` is the data directory of a member.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if a node cannot join or a member does not take part.
 pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
     let (me, local) = member_of(data)?;
     let mut cluster = latest(local, &me).await;
@@ -33,11 +37,12 @@ pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
     let new: Vec<&(&Seat, About)> = found.iter().filter(|(_, about)| is_new(about)).collect();
     if let Some((seat, about)) = new.iter().find(|(_, about)| about.cluster.is_some() || about.has_data) {
         let (id, address) = (about.id, &seat.address);
-        return Err(format!("node {id} at {address} has data, or a cluster: start one with a new data directory"));
+        return Err(format!("node {id} at {address} has data or belongs to another cluster. Start it with an empty data directory"));
     }
     if cluster.nodes.len() + new.len() > NODES_MAX {
         return Err(format!(
-            "a cluster has {NODES_MAX} nodes at most, since each has all there is: this one has {}",
+            "a cluster can have at most {NODES_MAX} nodes, because every node stores all data, and this cluster \
+             already has {}",
             cluster.nodes.len()
         ));
     }
@@ -61,13 +66,14 @@ pub(super) async fn add(data: &Path, seats: &[Seat]) -> Result<String, String> {
         cluster = next;
     }
     wait_until_it_serves(&cluster, &cluster.nodes, true).await?;
-    Ok(format!("cluster {} has {} nodes: {}", cluster.cluster, cluster.nodes.len(), bears(&cluster)))
+    Ok(format!("cluster {} has {} nodes; {}", cluster.cluster, cluster.nodes.len(), bears(&cluster)))
 }
 
-/// `data` is the directory of a node that stays. Others may be lost beside the one that goes.
+/// Removes a node. `data` is the data directory of a node that stays, and `also_lost` names other lost nodes.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if the removal is not safe or a remaining node does not take part.
 pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) -> Result<String, String> {
     let (me, local) = member_of(data)?;
     let cluster = latest(local, &me).await;
@@ -75,31 +81,31 @@ pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
     let is_left = |node: &&Member| !gone.contains(&node.id);
     let going = match named(&cluster, node) {
         Ok(going) => going,
-        // An earlier call may have come so far, and been interrupted.
+        // An interrupted run may already have recorded the removal.
         Err(_)
             if look_at(&cluster.nodes).await.iter().any(|seen| is_left(&seen.member) && !seen.runs_with(&cluster)) =>
         {
             catch_up(cluster.nodes.iter().filter(is_left), &me, &cluster).await?;
-            return Ok(format!("{node} is none of the cluster any more: {}", bears(&cluster)));
+            return Ok(format!("node {node} was removed from the cluster; {}", bears(&cluster)));
         }
         Err(why) => return Err(why),
     };
     if going.key == me.fingerprint() {
-        return Err("that is the node of this directory: run this beside one that stays".to_owned());
+        return Err("--data is the directory of the node to be removed. Run this command on a node that stays".to_owned());
     }
     if cluster.nodes.len() <= NODES_MIN || (cluster.has_vote(going) && cluster.voters().count() <= NODES_MIN) {
         return Err(format!(
-            "a cluster of fewer than {NODES_MIN} nodes with a vote bears the loss of none: let another take its place, with `millrace cluster replace`, \
-             or give new ones their votes first, with `millrace cluster add`"
+            "a cluster with fewer than {NODES_MIN} voters cannot tolerate any failure. Replace the node with \
+             `millrace cluster replace`, or first add voters with `millrace cluster add`"
         ));
     }
     let next = cluster.without(going.id);
     let is_up = is_up(going).await?;
-    // A node that goes may still count on a majority of the nodes before the last change.
+    // The departing node may still rely on a quorum of the previous configuration.
     let here = || cluster.nodes.iter().filter(is_left).filter(|node| is_up || node.id != going.id);
     catch_up(here(), &me, &cluster).await?;
     if is_up {
-        // Those that stay have to lead all groups.
+        // The remaining nodes must lead all groups.
         ask(going, &me, &Hello::Rest { is_resting: true }).await?;
     }
     let staying: Vec<Member> = next.nodes.iter().filter(is_left).cloned().collect();
@@ -110,15 +116,16 @@ pub(super) async fn remove(data: &Path, (node, also_lost): (&str, &[String])) ->
         let _ = ask(going, &me, &Hello::BeginAgain).await;
     }
     put_in_force(&next, &staying, &me).await?;
-    Ok(format!("node {} is none of the cluster any more: {}", going.id, bears(&next)))
+    Ok(format!("node {} was removed from the cluster; {}", going.id, bears(&next)))
 }
 
 fn bears(cluster: &Membership) -> String {
     let count = cluster.voters().count();
-    format!("with {count} it bears the loss of {}", (count - 1) / 2)
+    let failures = (count - 1) / 2;
+    format!("its {count} voters tolerate {failures} failure{}", if failures == 1 { "" } else { "s" })
 }
 
-/// These nodes begin again, one after the other, but those that run with it already.
+/// Activates `cluster` with a rolling restart, and skips nodes on which it is already active.
 async fn put_in_force(cluster: &Membership, nodes: &[Member], me: &Identity) -> Result<(), String> {
     for node in nodes {
         begin_again(node, me, cluster).await?;
@@ -126,15 +133,17 @@ async fn put_in_force(cluster: &Membership, nodes: &[Member], me: &Identity) -> 
     Ok(())
 }
 
-/// Returns when these nodes run with this, and lead and serve all groups; and when nobody lacks more than a moment, if all have to have all.
+/// Waits until `cluster` is active on all `nodes` and every group has a serving leader.
+///
+/// With `require_caught_up`, also waits until no replica lags by more than the entries in flight.
 async fn wait_until_it_serves(cluster: &Membership, nodes: &[Member], by_all: bool) -> Result<(), String> {
     let (mut heard, mut told) = (Instant::now(), Instant::now());
     loop {
         let seen = look_at(nodes).await;
         let why = if let Some(Seen { member, .. }) = seen.iter().find(|node| node.about.is_none()) {
-            format!("node {} at {} does not answer", member.id, member.address)
+            format!("node {} at {} is unreachable", member.id, member.address)
         } else if let Some(Seen { member, .. }) = seen.iter().find(|node| !node.runs_with(cluster)) {
-            return Err(format!("node {} does not run with an earlier change yet: say this again", member.id));
+            return Err(format!("node {} has not activated an earlier membership change yet. Run this command again", member.id));
         } else {
             heard = Instant::now();
             match missing(&seen, by_all) {
@@ -143,7 +152,7 @@ async fn wait_until_it_serves(cluster: &Membership, nodes: &[Member], by_all: bo
             }
         };
         if heard.elapsed() > SILENCE_MAX {
-            return Err(format!("all nodes have to take part, and {why}. Start it, and say the same once more"));
+            return Err(format!("all nodes must be up for a membership change, but {why}. Start it, and run this command again"));
         }
         if told.elapsed() > TELL_PAUSE {
             eprintln!("waiting: {why}");
@@ -153,7 +162,7 @@ async fn wait_until_it_serves(cluster: &Membership, nodes: &[Member], by_all: bo
     }
 }
 
-/// What is not as it has to be yet.
+/// Returns the reason why the next step cannot start yet, if there is one.
 fn missing(seen: &[Seen<'_>], by_all: bool) -> Option<String> {
     let abouts: Vec<&About> = seen.iter().filter_map(|node| node.about.as_ref()).collect();
     let groups_count = abouts.first()?.groups_count;
@@ -163,26 +172,26 @@ fn missing(seen: &[Seen<'_>], by_all: bool) -> Option<String> {
     if led.len() <= groups_count as usize || unserved {
         return Some("some groups have no leader".to_owned());
     }
-    // Without its say there may be no majority behind the next step.
+    // Without this node's vote, the next configuration may have no quorum.
     let is_mute =
         |node: &&Seen<'_>| !node.member.is_learner && node.about.as_ref().is_some_and(|about| about.mute_count > 0);
     if let Some(node) = seen.iter().find(is_mute) {
-        return Some(format!("node {} gets what it lacks, and has no say yet", node.member.id));
+        return Some(format!("node {} is catching up and is non-voting", node.member.id));
     }
     if !by_all {
         return None;
     }
     let lag = abouts.iter().try_fold(0, |max, about| Some(about.lag_entries?.max(max)));
     match lag {
-        None => Some("not all nodes hear of each other".to_owned()),
-        Some(lag) => (lag > LAG_MAX).then(|| format!("a node lacks {lag} entries of a group, and gets them")),
+        None => Some("some nodes cannot reach each other".to_owned()),
+        Some(lag) => (lag > LAG_MAX).then(|| format!("a replica is {lag} entries behind and is catching up")),
     }
 }
 
-/// Every node has all groups.
+/// Maximum cluster size. Every node has a replica of every group.
 const NODES_MAX: usize = 5;
-/// Fewer bear the loss of none.
+/// Smallest cluster that tolerates a failure.
 const NODES_MIN: usize = 3;
 const LOOK: Duration = Duration::from_millis(100);
-/// Between two lines that say what it waits for.
+/// Interval between progress messages.
 const TELL_PAUSE: Duration = Duration::from_secs(5);

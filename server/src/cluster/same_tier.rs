@@ -1,4 +1,7 @@
-//! Nodes of a cluster store in one place. What one of them has stored elsewhere the others let go of, and do not find.
+//! The check that all nodes of a cluster use the same tier.
+//!
+//! A node evicts local records once any node has uploaded them. If that node used a different bucket, the records could
+//! no longer be read.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,7 +12,8 @@ use crate::peers::handshake::About;
 use crate::peers::membership::NodeId;
 use crate::trouble::Difference;
 
-/// Says so in the log and to whoever asks, as long as another node has another tier; and then this one stores nothing in its own.
+/// Compares the tiers of all nodes periodically. A mismatch is logged and reported as a health condition, and different
+/// buckets stop this node's uploads.
 ///
 /// Also confirms this node's bucket once a majority of the nodes know their tiers and none has a different bucket. Each
 /// node publishes its bucket's identity before it compares, so at most one of two connected nodes with different
@@ -27,7 +31,7 @@ pub(crate) async fn watch(door: Rc<PeerDoor>) {
         if trouble.differs(found.clone())
             && let Some(Difference { text, .. }) = found
         {
-            tracing::error!("{text}");
+            tracing::error!(reason = %text, "tier configuration differs between nodes");
         }
         let has_majority = 2 * abouts.filter(|about| about.tier.is_some()).count() > nodes.len();
         if own.tier.is_some() && has_majority && !trouble.is_elsewhere() {
@@ -39,34 +43,37 @@ pub(crate) async fn watch(door: Rc<PeerDoor>) {
     }
 }
 
-/// Refuses nodes that are not to be one cluster, since their tiers differ.
+/// Checks that `nodes` use the same tier, which they must do to form a cluster.
 ///
 /// # Errors
-/// The text is for the operator.
+///
+/// A message for the operator, if the tiers differ.
 pub(super) fn have_one_tier<'a>(nodes: impl IntoIterator<Item = &'a About>) -> Result<(), String> {
     difference(nodes.into_iter()).map_or(Ok(()), |found| Err(found.text))
 }
 
-/// What nodes have to be told whose tiers are not the same; a node that does not know yet where its own is has none that differs.
+/// Returns the first mismatch between the tiers of `nodes`. Ignores nodes that have not identified their bucket yet.
 pub(super) fn difference<'a>(nodes: impl Iterator<Item = &'a About>) -> Option<Difference> {
     let known: Vec<(NodeId, &str)> = nodes.filter_map(|about| Some((about.id, about.tier.as_deref()?))).collect();
     let differs = |from: &str| known.iter().find(|(_, place)| !place.is_empty() && *place != from);
     let (first, place) = differs("")?;
     if let Some((second, _)) = differs(place) {
         let text = format!(
-            "the tiers of nodes {first} and {second} are different places: neither finds what the other stores. Give both the same `--tier`"
+            "nodes {first} and {second} use different tier buckets, so neither can read the other's uploads. \
+             Set the same `--tier` on both"
         );
         return Some(Difference { text, are_two_places: true });
     }
     let (without, _) = known.iter().find(|(_, place)| place.is_empty())?;
     let text = format!(
-        "node {without} has no tier, and others have: its log fills up, and then nobody can append. Give it the same `--tier`"
+        "node {without} has no tier but other nodes do, so its log will fill up and block all appends. Set the \
+         same `--tier` on all nodes"
     );
     Some(Difference { text, are_two_places: false })
 }
 
 const LOOK: Duration = Duration::from_secs(30);
-/// The pause between comparisons until the bucket is confirmed.
+/// Backoff between comparisons until the bucket is confirmed.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
@@ -88,7 +95,7 @@ mod tests {
         for between in [None, Some("")] {
             assert!(
                 told(&[about(1, Some("a")), about(2, between), about(3, Some("b"))])
-                    .is_some_and(|(why, are_two)| why.contains("different places") && are_two)
+                    .is_some_and(|(why, are_two)| why.contains("different tier buckets") && are_two)
             );
         }
     }

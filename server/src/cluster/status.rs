@@ -1,4 +1,10 @@
-//! `millrace cluster status`: asks all nodes how they are, and says what that comes to.
+//! `millrace cluster status`: surveys all nodes and reports the health of the cluster.
+//!
+//! The text output begins with the state, followed by one line for each condition and then the tables:
+//!
+//! - `HEALTHY`: all nodes are up and caught up, and none reports a condition.
+//! - `UNAVAILABLE`: a group has no leader, or no node is ready.
+//! - `DEGRADED`: anything else.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,24 +21,24 @@ use super::seen::{Seen, leaders, look_at};
 use crate::peers::handshake::{About, Led};
 use crate::peers::membership::{Member, Membership, NodeId};
 
-/// Its arguments.
+/// Arguments of `millrace cluster status`.
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
-    /// The address of --peer-listen of any of its nodes
+    /// Peer address (--peer-listen) of any node of the cluster
     #[arg(value_name = "ADDRESS:PORT")]
     node: String,
-    /// With a line for each group: its leader and term, how far the last replica is behind, and how many disks keep up
+    /// Also list every group with its leader, term, the lag of its slowest replica, and its number of in-sync replicas
     #[arg(long)]
     groups: bool,
-    /// The same of the one group that has this stream
+    /// Also list the group that holds this stream, with the same columns as --groups
     #[arg(long, value_name = "BASIN/STREAM", value_parser = slot_of)]
     stream: Option<Slot>,
-    /// As one object of JSON, with the groups
+    /// Print the status as one JSON object, including all groups
     #[arg(long)]
     json: bool,
 }
 
-/// A group, as the nodes tell of it.
+/// The status of one group, combined from the nodes' reports.
 #[derive(Serialize)]
 struct Group {
     group: u32,
@@ -67,21 +73,22 @@ impl Group {
     fn line(&self) -> String {
         let [term, entries, ms, disks] = [self.term, self.lag_entries, self.lag_ms, self.disks].map(or_dash);
         let mut line =
-            format!("{:>5}  {:16}  {term:>8}  {entries:>11}  {ms:>6}  {disks:>5}", self.group, or_dash(self.leader));
-        line.extend(self.goes_to.map(|node| format!("  goes to {node}")));
-        line.extend(self.copied_by.iter().map(|node| format!("  copied by {node}")));
+            format!("{:>5}  {:16}  {term:>8}  {entries:>11}  {ms:>6}  {disks:>7}", self.group, or_dash(self.leader));
+        line.extend(self.goes_to.map(|node| format!("  transferring to {node}")));
+        line.extend(self.copied_by.iter().map(|node| format!("  sending snapshot to {node}")));
         line + "\n"
     }
 }
 
-/// Returns the text, and whether all is well.
+/// Returns the report, and whether the cluster is healthy.
 ///
 /// # Errors
-/// When nobody answers there. The text is for the operator.
+///
+/// A message for the operator, if the given node is unreachable or is not a cluster member.
 pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> {
     let about = who(&args.node).await?;
     let Some(membership) = about.cluster else {
-        return Err(format!("node {} waits for its cluster: `millrace cluster init` makes one", about.id));
+        return Err(format!("node {} has not joined a cluster yet. Create one with `millrace cluster init`", about.id));
     };
     let mut seen = look_at(&membership.nodes).await;
     let mut strays = Vec::new();
@@ -98,46 +105,53 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
     let is_settled = abouts().flat_map(|about| &about.led).all(keeps_up)
         && abouts().all(|about| about.mute_count == 0 && about.lag_entries.map_or(up < nodes, |lag| lag <= LAG_TOLD));
     let difference = difference(abouts());
-    let faults = faults(&seen, agreed.len() == groups);
+    let faults = faults(&seen);
     let has_conditions =
         difference.is_some() || !faults.is_empty() || seen.iter().any(|node| !node.conditions().is_empty());
-    let verdict = match (up == nodes, agreed.len() == groups) {
-        _ if seen.iter().any(|node| node.refusal.is_some()) => "a node cannot be asked, and may well serve".to_owned(),
+    let has_certificate_error = seen.iter().any(|node| node.refusal.is_some());
+    let is_none_ready = abouts().all(|about| about.not_ready.is_some());
+    let summary = match (up == nodes, agreed.len() == groups) {
+        _ if has_certificate_error => "a node cannot be queried because of a certificate error, but may be serving".to_owned(),
         _ if 2 * strays.len() > nodes => {
-            format!("node {} is part of another cluster than most of these: ask one of them", about.id)
+            format!("node {} belongs to a different cluster than most of these nodes; query one of them", about.id)
         }
         _ if !strays.is_empty() => {
             let strays: Vec<_> = strays.iter().map(NodeId::to_string).collect();
             let strays = strays.join(" and ");
-            format!(
-                "node {strays} is part of another cluster: let a new one take its place (`millrace cluster replace`)"
-            )
+            format!("node {strays} belongs to another cluster; replace it with `millrace cluster replace`")
         }
-        (_, true) if abouts().all(|about| about.not_ready.is_some()) => {
-            "UNAVAILABLE: every group has a leader, but no node is ready".to_owned()
-        }
-        (true, true) if !broken_links(&seen).is_empty() => "DEGRADED: a link between nodes is broken".to_owned(),
-        (true, true) if is_settled && has_conditions => "serves, and somebody should look at this".to_owned(),
-        (true, true) if is_settled => "all is well".to_owned(),
+        (_, true) if is_none_ready => "every group has a leader, but no node is ready".to_owned(),
+        (true, true) if !broken_links(&seen).is_empty() => "a link between nodes is broken".to_owned(),
+        (true, true) if is_settled && has_conditions => "serving; see the conditions below".to_owned(),
+        (true, true) if is_settled => format!("all {nodes} nodes are up and in sync"),
         (true, true) => match membership.nodes.iter().find(|node| node.is_learner) {
             Some(Member { id, .. }) => format!(
-                "serves, and a node gets what it lacks. Node {id} has no vote yet: if `millrace cluster add` was interrupted, say it again"
+                "serving; a node is catching up. Node {id} is still a learner: if `millrace cluster add` was \
+                 interrupted, run it again"
             ),
-            None => "serves, and a node gets what it lacks".to_owned(),
+            None => "serving; a node is catching up".to_owned(),
         },
-        (false, true) => format!("serves, with {} of {nodes} nodes: bring the others back", up),
-        (true, false) if 2 * abouts().filter(|about| about.mute_count == 0).count() <= nodes && membership.learners().count() == 0 => {
-            "too few nodes have a say to elect leaders. If that stays, most have lost a part of what they had: docs/cluster.md, \"When most are \
-             lost\"".to_owned()
+        (false, true) => format!("serving with {up} of {nodes} nodes; bring the other nodes back"),
+        (true, false)
+            if 2 * abouts().filter(|about| about.mute_count == 0).count() <= nodes
+                && membership.learners().count() == 0 =>
+        {
+            "no quorum: too few voters to elect leaders. If this persists, a majority of the nodes have lost data; \
+             see docs/guides/restore.md"
+                .to_owned()
         }
-        (_, false) => format!("{} of {groups} groups have no leader: {}", groups - agreed.len(), advice(up, nodes)),
+        (_, false) => format!("{} of {groups} groups have no leader; {}", groups - agreed.len(), advice(up, nodes)),
     };
     let is_well = up == nodes && agreed.len() == groups && is_settled && !has_conditions;
+    // A node that cannot be queried may be ready, and may lead the groups that seem to have no leader.
+    let is_unavailable = !has_certificate_error && (agreed.len() < groups || is_none_ready);
     let verdict = match crowded_zone(&seen) {
         Some((zone, count)) if is_well => {
-            format!("{verdict}, until zone {zone} is lost: {count} of {nodes} nodes are there")
+            format!("HEALTHY: {summary}, but losing zone {zone} ({count} of {nodes} nodes) would lose the quorum")
         }
-        Some(_) | None => verdict,
+        _ if is_well => format!("HEALTHY: {summary}"),
+        _ if is_unavailable => format!("UNAVAILABLE: {summary}"),
+        _ => format!("DEGRADED: {summary}"),
     };
     let listed: Vec<_> = listed(args, about.groups_count)
         .into_iter()
@@ -146,12 +160,14 @@ pub(super) async fn status(args: &StatusArgs) -> Result<(String, bool), String> 
     let text = if args.json {
         json(&membership, &seen, &agreed, (groups, &listed), &verdict)
     } else {
-        let mut text = table(&membership, &seen, &agreed, &listed, &verdict);
-        text.extend(faults.iter().map(|fault| format!("\n- {fault}")));
-        // A node says so itself once it has found out.
-        if let Some(found) = difference.filter(|found| !text.contains(&found.text)) {
-            let _ = write!(text, "\n- {}", found.text);
-        }
+        let mut lines = node_conditions(&seen, &strays);
+        lines.extend(faults);
+        // The nodes report a tier mismatch themselves once they have detected it.
+        let unreported = difference.filter(|found| !lines.iter().any(|line| line.contains(&found.text)));
+        lines.extend(unreported.map(|found| found.text));
+        let mut text = verdict;
+        text.extend(lines.iter().map(|line| format!("\n- {line}")));
+        let _ = write!(text, "\n\n{}", table(&membership, &seen, &agreed, &listed).trim_end());
         text
     };
     Ok((text, is_well))
@@ -164,17 +180,52 @@ fn broken_links(seen: &[Seen<'_>]) -> Vec<(NodeId, NodeId)> {
     links.filter(|(_, to)| running().any(|about| about.id == *to)).collect()
 }
 
-/// Returns a line for each broken link and for each node that is not ready although every group has a leader.
-fn faults(seen: &[Seen<'_>], has_all_leaders: bool) -> Vec<String> {
+/// Returns a line for each broken link and for each node that is not ready.
+fn faults(seen: &[Seen<'_>]) -> Vec<String> {
     let links = broken_links(seen).into_iter();
-    let links = links.map(|(from, to)| format!("broken link: node {from} cannot connect to node {to}"));
-    let running = seen.iter().filter_map(|node| node.about.as_ref()).filter(|_| has_all_leaders);
-    let not_ready =
-        running.filter_map(|node| Some(format!("node {} is not ready: {}", node.id, node.not_ready.as_ref()?)));
+    let links = links.map(|(from, to)| {
+        let since = format_since(outage_secs(seen.iter().filter(|node| node.member.id == from), to));
+        format!("broken link: node {from} cannot connect to node {to}{since}")
+    });
+    let running = seen.iter().filter_map(|node| node.about.as_ref());
+    let not_ready = running.filter_map(|node| {
+        let reason = node.not_ready.as_ref()?;
+        Some(format!("node {} is not ready: {reason}{}", node.id, format_since(node.not_ready_secs)))
+    });
     links.chain(not_ready).collect()
 }
 
-/// The groups that are asked for.
+/// Returns a line for each node that is down or non-voting, and for each condition that a node reports.
+fn node_conditions(seen: &[Seen<'_>], strays: &[NodeId]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for node in seen {
+        let id = node.member.id;
+        match &node.about {
+            None if node.refusal.is_none() && !strays.contains(&id) => {
+                lines.push(format!("node {id} is unreachable{}", format_since(outage_secs(seen.iter(), id))));
+            }
+            Some(about) if about.mute_count > 0 => {
+                lines.push(format!("node {id} is non-voting in {} groups until it has caught up", about.mute_count));
+            }
+            Some(_) | None => {}
+        }
+        lines.extend(node.conditions().iter().map(|condition| format!("node {id}: {condition}")));
+    }
+    lines
+}
+
+/// Returns the seconds since the last of the `observers` lost its connection to `peer`, if any of them knows.
+fn outage_secs<'a>(observers: impl Iterator<Item = &'a Seen<'a>>, peer: NodeId) -> Option<u64> {
+    let outages = observers.filter_map(|node| node.about.as_ref()).flat_map(|about| &about.unreachable_secs);
+    outages.filter(|(id, _)| *id == peer).map(|(_, secs)| *secs).min()
+}
+
+/// Formats the start of a condition as a suffix for its line. Returns an empty string if the start is unknown.
+fn format_since(age_secs: Option<u64>) -> String {
+    age_secs.map_or_else(String::new, |secs| format!(" (since {secs} s ago)"))
+}
+
+/// Returns the groups that the arguments select for listing.
 fn listed(args: &StatusArgs, groups_count: u32) -> Vec<u32> {
     match args.stream {
         Some(slot) => vec![Routes::of_one_node(Placement { groups_count, shards_count: 1 }).group(slot).0],
@@ -185,7 +236,7 @@ fn listed(args: &StatusArgs, groups_count: u32) -> Vec<u32> {
 
 fn slot_of(text: &str) -> Result<Slot, String> {
     let names = text.strip_prefix("s2://").unwrap_or(text).split_once('/');
-    let (basin, stream) = names.ok_or("say it as BASIN/STREAM")?;
+    let (basin, stream) = names.ok_or("expected BASIN/STREAM")?;
     let basin = BasinName::try_from(basin).map_err(|why| why.to_string())?;
     Ok(Slot::of(&basin, &StreamName::try_from(stream).map_err(|why| why.to_string())?))
 }
@@ -194,7 +245,7 @@ fn or_dash(known: Option<impl ToString>) -> String {
     known.map_or_else(|| "-".to_owned(), |known| known.to_string())
 }
 
-/// The zone without which there is no quorum, if there is one.
+/// Returns the zone whose loss would cost the quorum, with its number of nodes, if there is one.
 fn crowded_zone<'a>(seen: &'a [Seen<'_>]) -> Option<(&'a str, usize)> {
     let zones: Vec<&str> =
         seen.iter().filter_map(|node| node.about.as_ref()).map(|about| about.zone.as_str()).collect();
@@ -204,7 +255,7 @@ fn crowded_zone<'a>(seen: &'a [Seen<'_>]) -> Option<(&'a str, usize)> {
 }
 
 const fn advice(up: usize, nodes: usize) -> &'static str {
-    if up * 2 > nodes { "they elect one within a second" } else { "it takes more than half of all nodes" }
+    if up * 2 > nodes { "an election normally completes within a second" } else { "an election needs a majority of the nodes" }
 }
 
 fn table(
@@ -212,37 +263,30 @@ fn table(
     seen: &[Seen<'_>],
     leaders: &BTreeMap<u32, NodeId>,
     groups: &[Group],
-    verdict: &str,
 ) -> String {
     let mut out = format!("cluster {}\n\n", membership.cluster);
     let width = membership.nodes.iter().map(|node| node.address.len()).max().unwrap_or_default();
     let zone = |about: &Option<About>| about.as_ref().map(|about| about.zone.clone()).unwrap_or_default();
     let zones_width = seen.iter().map(|node| zone(&node.about).len()).max().unwrap_or_default();
-    // Only where somebody has said something.
+    // The zone column appears only if some node has a zone.
     let zone_of =
         |zone: &str| if zones_width == 0 { String::new() } else { format!("{zone:0$}  ", zones_width.max(4)) };
     let _ = writeln!(out, "{:16}  {:width$}  {}{:8}  leads", "node", "address", zone_of("zone"), "version");
     for Seen { member, about, refusal } in seen {
         let leads = leaders.values().filter(|leader| **leader == member.id).count();
         let (version, leads) = match about {
-            Some(About { version, mute_count: 1.., .. }) => (version.as_str(), "gets what it lacks".to_owned()),
-            Some(about) if about.is_resting => (about.version.as_str(), format!("{leads} groups, and shall lead none")),
+            Some(About { version, mute_count: 1.., .. }) => (version.as_str(), "catching up".to_owned()),
+            Some(about) if about.is_resting => (about.version.as_str(), format!("{leads} groups (drained)")),
             Some(about) => (about.version.as_str(), format!("{leads} groups")),
-            None if refusal.is_some() => ("-", "cannot be asked".to_owned()),
-            None => ("-", "does not answer".to_owned()),
+            None if refusal.is_some() => ("-", "certificate error".to_owned()),
+            None => ("-", "unreachable".to_owned()),
         };
         let zone = zone_of(&zone(about));
         let _ = writeln!(out, "{}  {:width$}  {zone}{version:8}  {leads}", member.id, member.address);
     }
     if !groups.is_empty() {
-        out += "\ngroup  leader                term  lag entries  lag ms  disks\n";
+        out += "\ngroup  leader                term  lag entries  lag ms  in sync\n";
         out.extend(groups.iter().map(Group::line));
-    }
-    let _ = write!(out, "\n{verdict}");
-    for node in seen {
-        for condition in node.conditions() {
-            let _ = write!(out, "\n- node {}: {condition}", node.member.id);
-        }
     }
     out
 }
@@ -282,5 +326,5 @@ fn json(
     all.to_string()
 }
 
-/// Entries that a node may lack without a word about it: it is a moment behind.
+/// Replication lag, in entries, up to which the cluster still counts as healthy.
 const LAG_TOLD: u64 = 1000;

@@ -1,11 +1,11 @@
-//! Connections to the port for other nodes that have not said who they are.
+//! A bound on the connections to the peer port that have not authenticated yet.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use tokio::task::AbortHandle;
 
-/// Those that are open. When there are too many the oldest goes: a node says it at once.
+/// The unauthenticated connections. At the limit the oldest is closed, because a real peer authenticates immediately.
 #[derive(Default)]
 pub(super) struct Strangers {
     next: Cell<u64>,
@@ -13,12 +13,12 @@ pub(super) struct Strangers {
 }
 
 impl Strangers {
-    /// What the next one is known by here.
+    /// Allocates the ID of a new connection.
     pub(super) fn name(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
-    /// It is served by this task.
+    /// Registers a connection with the task that serves it.
     pub(super) fn came(&self, name: u64, task: AbortHandle) {
         let mut open = self.open.borrow_mut();
         open.insert(name, task);
@@ -29,11 +29,11 @@ impl Strangers {
         }
     }
 
-    /// It is one no more, or gone.
+    /// Unregisters a connection that has authenticated or closed.
     pub(super) fn left(&self, name: u64) {
         self.open.borrow_mut().remove(&name);
     }
 }
 
-/// Connections that have not said who they are.
+/// Maximum number of unauthenticated connections for each listener.
 const STRANGERS_MAX: usize = 64;

@@ -2,7 +2,7 @@
 //!
 //! Nodes that have lost all their disks look like new nodes. If they formed a cluster on the old bucket, they would
 //! issue sequence numbers again that clients already know. Only the bucket can distinguish the two situations, so a
-//! node reads the bucket's owner when it is asked to join, and refuses if it cannot.
+//! node reads the bucket's owner when it receives a join request, and rejects the request if it cannot.
 
 use std::time::Duration;
 

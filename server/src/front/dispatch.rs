@@ -1,4 +1,4 @@
-//! From a request to its answer: routes it, and adds what all answers share.
+//! Request dispatch: routes each request to its handler and applies the processing common to all responses.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -31,10 +31,10 @@ use crate::resource::Caller;
 use crate::route::{Route, UNKNOWN_ROW};
 use crate::router::Router;
 
-/// Answers one request.
+/// Handles one request.
 ///
 /// # Errors
-/// Never.
+/// Never fails; errors become responses.
 pub(crate) async fn serve(
     front: Rc<Front>,
     services: Rc<Services>,
@@ -45,7 +45,7 @@ pub(crate) async fn serve(
     let began_us = front.back.store.now_us();
     let took_us = || front.back.store.now_us().saturating_sub(began_us);
     let (mut parts, body) = request.into_parts();
-    // A HEAD is a GET whose answer is told without its body.
+    // Handle HEAD as GET, and remove the response body at the end.
     let is_head = parts.method == Method::HEAD;
     if is_head {
         parts.method = Method::GET;
@@ -73,7 +73,7 @@ pub(crate) async fn serve(
             connection.told.set(status == StatusCode::SERVICE_UNAVAILABLE.as_u16());
         }
         front.metrics.request(row, status, took_us());
-        tracing::debug!(path = parts.uri.path(), status, "answered a call");
+        tracing::debug!(path = parts.uri.path(), status, "gRPC call handled");
         return Ok(answer.map(|payload| payload.of_request(open)));
     }
     let ends_connection = body.size_hint().lower() > DRAIN_BYTES_MAX as u64;
@@ -107,22 +107,22 @@ pub(crate) async fn serve(
         answer = answer::without_body(answer);
     }
     if ends_connection && parts.version < Version::HTTP_2 {
-        // More than is read and dropped, so the connection will not carry another request.
+        // The body is too large to read and discard, so the connection cannot carry another request.
         answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if front.back.ending.phase() > Phase::Serving {
         connection.told.set(answer.status() == StatusCode::SERVICE_UNAVAILABLE);
         if parts.version < Version::HTTP_2 {
-            // The next request needs another connection, and finds another server or none. HTTP/2 has no such header.
+            // Force a new connection for the next request, which may reach another server. HTTP/2 has no such header.
             answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
     front.metrics.request(row, answer.status().as_u16(), took_us());
-    tracing::debug!(method = %parts.method, path = parts.uri.path(), status = answer.status().as_u16(), "answered");
+    tracing::debug!(method = %parts.method, path = parts.uri.path(), status = answer.status().as_u16(), "request handled");
     Ok(answer.map(|payload| payload.of_request(open)))
 }
 
-/// An answer, with another row of the metrics where the route does not tell it.
+/// A response, plus its metrics row if the route alone does not determine the row.
 type Answered = Result<(Option<usize>, Answer), ApiError>;
 
 async fn route(front: &Rc<Front>, connection: &Rc<Connection>, parts: &Parts, body: Inflow) -> (usize, Answered) {
@@ -189,7 +189,7 @@ async fn route(front: &Rc<Front>, connection: &Rc<Connection>, parts: &Parts, bo
     (row, answered)
 }
 
-/// Serves a route of `/v1` to who may be let in.
+/// Serves a `/v1` route for an authenticated client.
 async fn served(
     front: &Rc<Front>,
     connection: &Rc<Connection>,
@@ -214,7 +214,7 @@ async fn served(
             records(front, connection, parts, body, stream, access).await
         }
         Route::FirstForm(..) => {
-            // Where nobody has to say who he is, the first call of all works by itself.
+            // With open access the basin is created on demand, so that the very first append works without setup.
             let named_basin = named.as_ref().ok().and_then(|named| named.basin.clone());
             let missing = named_basin.filter(|name| access.is_open() && front.back.router.basins().get(name).is_none());
             if let Err(error) = named {
@@ -250,20 +250,22 @@ async fn served(
         | Route::CaughtUp
         | Route::Scrape
         | Route::OpenApi => {
-            unreachable!("these are no routes of /v1")
+            unreachable!("the caller handles routes outside /v1")
         }
     }
 }
 
-/// What the path and the headers of a request name: streams by their whole names.
+/// The basin and stream named by a request's path and headers. The stream name includes the token's prefix.
 #[derive(Default)]
 struct Named {
     basin: Option<BasinName>,
     stream: Option<StreamName>,
 }
 
-/// The names of a request, once it is permitted on them. This is the one place where a REST request's operation, basin
-/// and stream are known; names in a body are seen by whoever reads it.
+/// Extracts the resource names of a REST request and checks the permission for its operation on them.
+///
+/// This is the only place that knows the operation, basin and stream of a REST request. Names in the body are checked
+/// by the handler that parses the body.
 fn named(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<Named, ApiError> {
     let stream = |segment: &str| {
         access.stream_in(stream_name(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0)).map(Some)
@@ -302,7 +304,7 @@ fn named(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<Named, Api
     Ok(named)
 }
 
-/// The basin and the stream that a request means; it is metered for the basin.
+/// Resolves the basin and stream of a request, and meters the request for the basin.
 fn in_basin(
     front: &Front,
     parts: &Parts,
@@ -310,13 +312,13 @@ fn in_basin(
     named: Result<Named, ApiError>,
 ) -> Result<(Arc<BasinInfo>, StreamName), ApiError> {
     let Named { basin, stream } = named?;
-    let (basin, stream) = (basin.expect("the route names one"), stream.expect("the route names one"));
+    let (basin, stream) = (basin.expect("the route has a basin"), stream.expect("the route has a stream"));
     let basin = front.back.router.basin_named(&basin)?;
     front.back.meters.basin((basin.id, &basin.name), Meter::operation(operation::metered(&route, &parts.method)), 1);
     Ok((basin, stream))
 }
 
-/// Serves what the server says of itself.
+/// Serves the routes that describe the server itself: root page, health, metrics and OpenAPI.
 async fn of_itself(
     front: &Front,
     connection: &Connection,
@@ -362,11 +364,12 @@ async fn of_itself(
         | Route::AccessToken(_)
         | Route::Usage(..)
         | Route::Locations
-        | Route::DefaultLocation => unreachable!("these are routes of /v1"),
+        | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
     })
 }
 
-/// Whether the client waits for a sign before it sends the body, which HTTP/2 has none for here. HTTP/1.1 says `100 Continue`.
+/// Returns true if an HTTP/2 client waits for `100 Continue` before it sends the body. That interim response is
+/// supported only over HTTP/1.1.
 fn expects(parts: &Parts, body: &Inflow) -> bool {
     parts.version == Version::HTTP_2 && !body.is_end_stream() && parts.headers.contains_key(EXPECT)
 }
@@ -415,11 +418,11 @@ async fn control(
         let WholeBody { bytes, charge } = read_body(front, (connection, &party), body, encoding, limit).await?;
         (bytes, Some(charge))
     };
-    // What is answered from memory is asked of no shard.
+    // Check the token here, because a request that is served from memory skips the check on the shard path.
     access.check()?;
     let metered = Meter::operation(operation::metered(&route, &parts.method));
     let in_basin = || {
-        let basin = front.back.router.basin_named(basin.as_ref().expect("the route names one"))?;
+        let basin = front.back.router.basin_named(basin.as_ref().expect("the route has a basin"))?;
         front.back.meters.basin((basin.id, &basin.name), metered, 1);
         Ok::<_, ApiError>(basin)
     };
@@ -427,9 +430,9 @@ async fn control(
         front.back.meters.account(metered);
     }
     if let Route::Lease(_) = route {
-        let stream = stream.expect("the route names one");
+        let stream = stream.expect("the route has a stream");
         let wanted = lease::wanted(parts, &body)?;
-        // Whoever waits for a lease keeps nothing of it.
+        // Release the body and its memory charge before a possibly long wait for the lease.
         drop((body, charge));
         return lease::serve(Caller { back: &front.back, access }, &*in_basin()?, stream, wanted).await;
     }
@@ -438,7 +441,7 @@ async fn control(
         Route::Basins => request.basins().await,
         Route::Basin(segment) => request.basin(segment).await,
         Route::Streams => request.streams(&*in_basin()?).await,
-        Route::Stream(_) => request.stream(&*in_basin()?, stream.expect("the route names one")).await,
+        Route::Stream(_) => request.stream(&*in_basin()?, stream.expect("the route has a stream")).await,
         Route::AccessTokens if parts.method == Method::GET => request.list_tokens(),
         Route::AccessTokens => request.issue_token().await,
         Route::AccessToken(segment) => request.revoke_token(segment).await,
@@ -456,20 +459,20 @@ async fn control(
         | Route::Tail(_)
         | Route::FirstForm(..)
         | Route::Lease(_) => {
-            unreachable!("these are no control-plane routes, or answered above")
+            unreachable!("not a control-plane route, or handled above")
         }
     }
 }
 
-/// What the head of a request takes in memory, and counts as in HTTP/2.
+/// Returns the size of the request head, computed like the HTTP/2 header list size.
 fn head_bytes(parts: &Parts) -> usize {
     let path_bytes = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
     let header_bytes = |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + 32;
     path_bytes + parts.headers.iter().map(header_bytes).sum::<usize>()
 }
 
-/// What the head of a request is charged under while it is served. A large one waits for the client, who has to be quick with
-/// the rest.
+/// Charges the request head to the memory budget while the request is served. A large head counts as waiting for the
+/// client, which must then send the rest of the request promptly.
 fn head_charge(connection: &Connection, bytes: usize) -> Charge {
     let mut charge = connection.party.take(Purpose::Received, bytes);
     if bytes > LARGE_HEAD_BYTES {
@@ -478,16 +481,16 @@ fn head_charge(connection: &Connection, bytes: usize) -> Charge {
     charge
 }
 
-/// The request is answered without its body; the rest of it is read so that the client sees the answer.
+/// Discards the request body in the background. The body must be read so that the client receives the response.
 fn refuse(body: Inflow) {
     if !body.is_end_stream() {
         tokio::task::spawn_local(drain(body));
     }
 }
 
-/// The head of one request, counted as HTTP/2 does: 32 bytes more for each header.
+/// Maximum size of a request head. As in HTTP/2, each header counts 32 extra bytes.
 pub(super) const HEAD_BYTES_MAX: u32 = 64 << 10;
-/// Heads beyond this are no ordinary ones.
+/// Request heads above this size are unusually large.
 const LARGE_HEAD_BYTES: usize = 4096;
-/// Heads up to this are in what each open request is charged at.
+/// Request heads up to this size are covered by the fixed charge for an open request.
 const SMALL_HEAD_BYTES: usize = 1024;

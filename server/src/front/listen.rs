@@ -1,4 +1,5 @@
-//! Accepts connections and runs them: HTTP/1.1 or HTTP/2 with prior knowledge, whichever the first bytes are.
+//! The client listener. Accepts connections and serves HTTP/1.1 or HTTP/2 with prior knowledge, detected from the first
+//! bytes.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -30,54 +31,55 @@ use crate::phase::Phase;
 use crate::settings::Settings;
 use crate::tls::Tls;
 
-/// So many windows of streams are a front's memory. With its default one holds the largest input twice: with less a frame of that
-/// size comes in parts, and is put together by copying.
+/// Ratio of a worker's memory budget to the HTTP/2 stream window. With the default budget, a window holds two
+/// maximum-size inputs. With a smaller window, such a frame arrives in parts and must be reassembled by copying.
 const WINDOWS_IN_MEMORY: usize = 256;
-/// What an HTTP/2 client may send ahead on one stream, at least and at most.
+/// Bounds of the HTTP/2 flow-control window of one stream.
 const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
 const STREAM_WINDOW_BYTES_MAX: usize = 4 << 20;
-/// And on one connection, as HTTP/2 has it.
+/// The largest connection window that HTTP/2 allows.
 const CONNECTION_WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// What is read from the socket of a TLS connection at once; rustls by itself takes 4 KiB at a time.
+/// Read buffer of a TLS connection. Without it, rustls reads only 4 KiB at a time.
 const TLS_BUFFER_BYTES: usize = 32 << 10;
-/// Largest HTTP/2 frame we take.
+/// Largest HTTP/2 frame that the server accepts.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// Streams of one HTTP/2 connection, and requests of it that may be cancelled before they were looked at. Clients open
-/// another connection at 90 to 100.
+/// Maximum concurrent streams per HTTP/2 connection, and maximum requests that may be reset before they are accepted.
+/// Clients open another connection at 90 to 100 streams.
 const STREAMS_MAX: u32 = 512;
-/// What we keep for one HTTP/2 stream whose client takes it slowly.
+/// Send buffer limit for one HTTP/2 stream with a slow client.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// hyper answers 431 by itself, and without a body, to a request over HTTP/2 with so many bytes of headers, and closes the
-/// connection at four times as many. Up to here we say what is wrong.
+/// At this header list size, hyper responds to an HTTP/2 request with a bodiless 431; at four times the size it closes
+/// the connection. Below this size, Millrace sends its own descriptive error.
 const HEADERS_BYTES_READ_MAX: u32 = 2 * HEAD_BYTES_MAX;
-/// When the port closes, clients that have been answered by the kernel have this long to complete their connection.
+/// Time that TCP handshakes in progress get to complete when the listener closes.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_millis(100);
-/// Time to let descriptors come free when there are none left to accept with.
+/// Pause after a failed accept, so that file descriptors can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How often it is said that there are none.
+/// Minimum interval between log lines about failed accepts.
 const FAILURE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Who speaks on connections.
+/// The protocol handlers for accepted connections.
 struct Protocols {
     http: auto::Builder<LocalExec>,
-    /// gRPC services beside the API.
+    /// The gRPC health and reflection services.
     services: Rc<Services>,
 }
 
-/// Where connections come in.
+/// Accepts client connections for one worker.
 pub(crate) struct Door {
     front: Rc<Front>,
     protocols: Rc<Protocols>,
     tls: Option<Tls>,
     connections_max: usize,
-    /// When it was last said that none can be accepted.
+    /// Time of the last log line about a failed accept.
     failure_said: Cell<Option<Instant>>,
-    /// Whether the clock has stood behind 1970 once. Until then hyper cannot write the date of an answer, and panics.
+    /// True once the system clock has been seen past 1970. With an earlier clock, hyper panics when it writes the
+    /// `Date` header.
     has_date: Cell<bool>,
 }
 
 impl Door {
-    /// A door to `front`; more connections than the settings allow are answered 429 and closed.
+    /// Creates the listener of `worker`. Connections beyond the configured limit receive a 429 and are closed.
     #[must_use]
     pub(crate) fn new(front: &Rc<Front>, services: Rc<Services>, tls: Option<Tls>, settings: &Settings) -> Self {
         let http = builder(front, Windows::of(settings.front_bytes_max.as_usize()));
@@ -91,7 +93,7 @@ impl Door {
         }
     }
 
-    /// Accepts until the front closes; then whoever got in is served, and the port is closed.
+    /// Accepts connections until the `Closing` phase. Then accepts the backlog and closes the socket.
     pub(crate) async fn accept(&self, listener: TcpListener) {
         while let Some(accepted) = self.front.back.ending.before(Phase::Closing, listener.accept()).await {
             match accepted {
@@ -103,27 +105,29 @@ impl Door {
             }
         }
         if let Err(error) = self.close(listener).await {
-            tracing::debug!("the port is closed on those who were just connecting: {error}");
+            tracing::debug!(%error, "listener did not close gracefully; connecting clients may be reset");
         }
     }
 
-    /// Once in a while: whoever takes all descriptors makes it fail many times a second.
+    /// Counts a failed accept and logs it at a limited rate, because file descriptor exhaustion causes many failures
+    /// per second.
     fn say_failed(&self, error: &std::io::Error) {
         self.front.metrics.accept_failures_total.add(1);
         if self.failure_said.get().is_none_or(|said| said.elapsed() >= FAILURE_PERIOD) {
             self.failure_said.set(Some(Instant::now()));
             tracing::warn!(
                 connections = self.front.watch.len(),
-                "cannot accept connections: {error}. They wait and are tried again; this is said every {} s at most",
-                FAILURE_PERIOD.as_secs()
+                %error,
+                log_interval_secs = FAILURE_PERIOD.as_secs(),
+                "cannot accept connections; retrying while clients wait in the backlog"
             );
         }
     }
 
-    /// Closes the port so that nobody who got a connection is reset: first nobody gets one any more, then those who have
-    /// one are taken in.
+    /// Closes the socket without resetting any established connection: first blocks new handshakes, then accepts the
+    /// backlog.
     async fn close(&self, listener: TcpListener) -> std::io::Result<()> {
-        // Who asks for a connection now is not heard, tries again a second later, and is refused then.
+        // The filter drops new SYNs. The client retransmits after a second and then gets "connection refused".
         let deaf = socket2::SockRef::from(&listener).attach_filter(NO_NEW_CONNECTIONS);
         let taking = async {
             while let Ok((stream, peer)) = listener.accept().await {
@@ -155,7 +159,7 @@ impl Door {
             return;
         }
         if let Err(error) = tune(&stream) {
-            tracing::debug!("a connection was gone before it was accepted: {error}");
+            tracing::debug!(%error, "connection closed before it was set up");
             return;
         }
         let protocols = Rc::clone(&self.protocols);
@@ -170,7 +174,7 @@ impl Door {
     }
 }
 
-/// Small writes go at once, and a dead peer is found within two minutes.
+/// Disables Nagle's algorithm and enables TCP keepalive, which detects a dead client within two minutes.
 fn tune(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -180,7 +184,7 @@ fn tune(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// What HTTP/2 clients may send ahead.
+/// HTTP/2 flow-control windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Windows {
     stream_bytes: u32,
@@ -188,12 +192,12 @@ struct Windows {
 }
 
 impl Windows {
-    /// In proportion to the memory of a front. The window of a connection holds those of all of its streams: one that is
-    /// not read, because a limit holds it back, leaves the others theirs.
+    /// Sizes the windows in proportion to the worker's memory budget. The connection window covers all stream windows,
+    /// so a stream that is stalled by a limit cannot block the others.
     fn of(front_bytes_max: usize) -> Self {
         let stream_bytes = front_bytes_max / WINDOWS_IN_MEMORY;
         let stream_bytes = stream_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX);
-        let stream_bytes = u32::try_from(stream_bytes).expect("at most the largest");
+        let stream_bytes = u32::try_from(stream_bytes).expect("clamped to the maximum window");
         let connection_bytes = stream_bytes.saturating_mul(STREAMS_MAX).min(CONNECTION_WINDOW_BYTES_MAX);
         Self { stream_bytes, connection_bytes }
     }
@@ -201,7 +205,7 @@ impl Windows {
 
 fn builder(front: &Rc<Front>, windows: Windows) -> auto::Builder<LocalExec> {
     let mut builder = auto::Builder::new(LocalExec(Rc::clone(front)));
-    // Silence is watched by `Watch`, which needs no timer per request.
+    // `ConnectionMonitor` enforces timeouts, without a timer per request.
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -213,7 +217,7 @@ fn builder(front: &Rc<Front>, windows: Windows) -> auto::Builder<LocalExec> {
         .timer(TokioTimer::new())
         .initial_stream_window_size(windows.stream_bytes)
         .initial_connection_window_size(windows.connection_bytes)
-        // Floods of cancelled requests and of errors are for `FrameMeter`, by their rate.
+        // `FrameMeter` limits floods of resets and errors by their rate.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_local_error_reset_streams(None)
         .max_frame_size(FRAME_BYTES_MAX)
@@ -223,7 +227,7 @@ fn builder(front: &Rc<Front>, windows: Windows) -> auto::Builder<LocalExec> {
     builder
 }
 
-/// One connection that must begin with TLS. The handshake has as long as the head of a request.
+/// Serves a TLS connection. The handshake has the same timeout as a request head.
 async fn run_tls(
     front: Rc<Front>,
     stream: TcpStream,
@@ -237,7 +241,7 @@ async fn run_tls(
         let seen = stream.peek(&mut first).await?;
         if seen == 1 && first[0].is_ascii_uppercase() {
             turn_away(stream, NEEDS_TLS).await;
-            return Err(std::io::Error::other("it speaks plain HTTP"));
+            return Err(std::io::Error::other("the client sent plaintext HTTP to a TLS port"));
         }
         acceptor.accept(BufReader::with_capacity(TLS_BUFFER_BYTES, stream)).await
     });
@@ -249,11 +253,11 @@ async fn run_tls(
     });
     match shaken.await {
         Ok(stream) => run(front, stream, watched, protocols).await,
-        Err(error) => tracing::debug!("no TLS came about: {error}"),
+        Err(error) => tracing::debug!(%error, "TLS handshake failed"),
     }
 }
 
-/// One connection, from its first byte to its last.
+/// Serves a connection until it closes.
 async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     front: Rc<Front>,
     stream: S,
@@ -265,10 +269,10 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
     let service = {
         let (front, connection) = (Rc::clone(&front), Rc::clone(&connection));
         let services = Rc::clone(&protocols.services);
-        // What serving takes is given back with the head of the answer, not with its last byte: answers and sessions are open
-        // for long, and each would keep the room for all that a request may need.
+        // Box the handler's future, so that its memory is freed once the response head is ready. Otherwise every
+        // long-lived response and session would retain the space for the largest possible request.
         service_fn(move |request| {
-            // Made where it stays: `Box::pin` moves it there, and it is some kilobytes.
+            // Construct the future in place. It is several kilobytes, and `Box::pin` would move it.
             let room = Box::new_uninit();
             Box::into_pin(Box::write(
                 room,
@@ -282,22 +286,25 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(
         if connection.poll_cut(cx) {
             return Poll::Ready(());
         }
-        // HTTP/1.1 is told in an answer instead (`dispatch`, `WatchedIo`): closed here, a request on its way would be lost.
+        // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
+        // here could lose a request in flight.
         if !said_goaway && (connection.is_leaving() || says_goaway(front.back.ending.phase(), &connection)) {
             said_goaway = true;
             http.as_mut().graceful_shutdown();
         }
         http.as_mut().poll(cx).map(|ended| {
             if let Err(error) = ended {
-                tracing::debug!("a connection broke off: {error}");
+                tracing::debug!(%error, "connection failed");
             }
         })
     })
     .await;
 }
 
-/// Whether an HTTP/2 client is sent a GOAWAY: at the end, when it is idle. There are clients, S2's in Python for one, that
-/// lose whatever answer is still to be read when they see one; so who was answered `server_draining` leaves without.
+/// Returns true if an HTTP/2 connection should get a GOAWAY: in the `Closing` phase, once it is idle.
+///
+/// Some clients, including S2's Python SDK, drop unread responses when they see a GOAWAY. A client that received
+/// `server_draining` therefore gets none.
 fn says_goaway(phase: Phase, connection: &Connection) -> bool {
     match phase {
         Phase::Serving | Phase::Draining | Phase::Ending => false,
@@ -305,12 +312,12 @@ fn says_goaway(phase: Phase, connection: &Connection) -> bool {
     }
 }
 
-/// A panic costs what it happened in: a connection, or one stream of one.
+/// Runs `future` and confines a panic to it, so that the panic ends only one connection or one HTTP/2 stream.
 async fn caught(front: Rc<Front>, future: impl Future) {
     let mut future = pin!(future);
     poll_fn(|cx| {
         catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx).map(drop))).unwrap_or_else(|_| {
-            // The panic hook has logged what and where.
+            // The panic hook has already logged the message and location.
             front.metrics.panics_total.add(1);
             Poll::Ready(())
         })
@@ -319,12 +326,12 @@ async fn caught(front: Rc<Front>, future: impl Future) {
 }
 
 async fn turn_away(mut stream: TcpStream, answer: &[u8]) {
-    // It may be gone already: then nobody needs the answer.
+    // Ignore errors: the client may already have disconnected.
     let _ = stream.write_all(answer).await;
     let _ = stream.shutdown().await;
 }
 
-/// Runs the tasks of HTTP/2 connections on this front.
+/// Runs the tasks of HTTP/2 connections on this worker.
 #[derive(Clone)]
 struct LocalExec(Rc<Front>);
 
@@ -334,8 +341,8 @@ impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExec {
     }
 }
 
-/// For the kernel: what comes to the listening socket is dropped when it has SYN without ACK among the flags in byte 13 of
-/// its TCP header, and let in otherwise.
+/// Classic BPF filter for the listening socket. Drops segments whose TCP flags (byte 13 of the header) have SYN without
+/// ACK, and accepts all others.
 const NO_NEW_CONNECTIONS: &[SockFilter] = &[
     SockFilter::new(LOAD_BYTE, 0, 0, 13),
     SockFilter::new(AND, 0, 0, 0x12),
@@ -343,22 +350,22 @@ const NO_NEW_CONNECTIONS: &[SockFilter] = &[
     SockFilter::new(RETURN, 0, 0, 0),
     SockFilter::new(RETURN, 0, 0, u32::MAX),
 ];
-/// Instructions of such filters.
+/// Classic BPF opcodes.
 const LOAD_BYTE: u16 = 0x30;
 const AND: u16 = 0x54;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;
 
 const NEEDS_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\
-    content-length: 39\r\n\r\nthis port speaks TLS: use an https URL\n";
+    content-length: 41\r\n\r\nthis port requires TLS: use an https URL\n";
 
 const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\ncontent-type: application/json\r\n\
     retry-after-ms: 1000\r\nconnection: close\r\ncontent-length: 67\r\n\r\n\
     {\"code\":\"rate_limited\",\"message\":\"too many connections, try later\"}";
 
 const NO_DATE: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-type: application/json\r\n\
-    connection: close\r\ncontent-length: 89\r\n\r\n\
-    {\"code\":\"other\",\"message\":\"the clock of the server's machine stands before 1970: set it\"}";
+    connection: close\r\ncontent-length: 85\r\n\r\n\
+    {\"code\":\"other\",\"message\":\"the server's system clock is set before 1970; correct it\"}";
 
 #[cfg(test)]
 mod tests {
@@ -371,7 +378,7 @@ mod tests {
         {
             let windows = Windows::of(front_bytes_max);
             assert_eq!(windows.stream_bytes, stream_bytes);
-            assert!(windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1, "no stream takes another's window");
+            assert!(windows.connection_bytes / stream_bytes >= STREAMS_MAX - 1, "the connection window covers all stream windows");
         }
     }
 

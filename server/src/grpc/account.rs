@@ -29,7 +29,7 @@ impl Call<'_> {
 
     pub(super) async fn create_basin(&self, message: Bytes) -> Result<Reply, Refused> {
         let CreateBasinRequest { basin, config, scope: _ } = decode_strict("CreateBasinRequest", message)?;
-        // One who may create no basin at all need not know what is wrong with this one.
+        // Check the permission first: a client that may not create basins gets no validation errors.
         self.access.permit(Operation::CreateBasin, On::default())?;
         let config = config::basin_config(config.as_ref())?;
         let wanted = CreateBasin { basin: basin_name(&basin)?, config, location: None };
@@ -76,7 +76,7 @@ impl Call<'_> {
         let request: RevokeAccessTokenRequest = decode(message)?;
         let id = TokenId::try_from(&*request.id).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
         self.account(Operation::RevokeAccessToken);
-        // Once it is revoked nobody can say what it was.
+        // Look up the token first, because revocation removes it.
         let info = self.front.back.gate.tokens().named(&id).map(|token| token::access_token_info(&token));
         self.caller().revoke_token(id).await?;
         Ok(Reply::of(&v1alpha::RevokeAccessTokenResponse { info }))

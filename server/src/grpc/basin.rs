@@ -69,7 +69,7 @@ fn shown(stream: &json::StreamInfo) -> v1alpha::StreamInfo {
     }
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "messages have it optional")]
+#[expect(clippy::unnecessary_wraps, reason = "the field is optional in the response messages")]
 fn shown_config(config: &ResolvedStreamConfig) -> Option<v1alpha::StreamConfig> {
     Some(config::shown_stream_config(&config.to_config()))
 }

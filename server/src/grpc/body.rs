@@ -1,5 +1,5 @@
-//! The body of an answer to a call: messages, then trailers with its status. It ends by itself when the time that the
-//! client gave is over.
+//! The body of a gRPC response: messages, then trailers with the status. The body ends when the client's deadline
+//! passes.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -21,33 +21,33 @@ use crate::http::ledger::Charge;
 use crate::http::ledger::chunk::Chunk;
 use crate::http::read_session::ReadSession;
 
-/// The body of an answer.
+/// The body of a gRPC response.
 pub(crate) struct GrpcBody {
     kind: Kind,
-    /// Fires when the client gives up. A single answer has none: it is there.
+    /// Fires at the client's deadline. `None` for a unary response, which is already complete.
     deadline: Option<Pin<Box<Sleep>>>,
     access: Access,
 }
 
-/// What it is made of.
+/// The state of a [`GrpcBody`].
 pub(crate) enum Kind {
-    /// One message; what it is charged under goes away with it.
+    /// A single message. Its memory charge is released with it.
     Whole(Bytes, Option<Charge>),
-    /// An append session whose first message has not come.
+    /// An append session that is waiting for its first message.
     Opening(Box<Opening>),
-    /// Acks, as appends become durable.
+    /// An append session, which yields acks as appends become durable.
     Append(Box<AppendSession>),
-    /// Records, as they come.
+    /// A read session, which yields records.
     Read(Box<ReadSession>),
-    /// What another service says.
+    /// The response of a tonic service.
     Foreign(Box<Foreign>),
-    /// Only the trailers are missing.
+    /// Only the trailers remain to be sent.
     Ending(Status),
-    /// Nothing any more.
+    /// The body is complete.
     Over,
 }
 
-/// What comes next of a body.
+/// The result of polling the current state.
 enum Next {
     Piece(Chunk),
     End(Option<ApiError>),
@@ -76,7 +76,7 @@ impl GrpcBody {
         self.end(Refused::too_late(may_have_happened).status);
     }
 
-    /// What is behind is dropped here: sessions end.
+    /// Moves to the trailers. This drops the previous state, which ends any session.
     fn end(&mut self, status: Status) {
         self.deadline = None;
         self.kind = Kind::Ending(status);
@@ -111,7 +111,7 @@ impl Body for GrpcBody {
                     }
                 }
                 Kind::Whole(message, charge) => {
-                    let charge = charge.take().expect("a message is charged, and given away once");
+                    let charge = charge.take().expect("a unary message has a charge and is sent once");
                     let message = Chunk::new(std::mem::take(message), charge);
                     this.kind = Kind::Ending(Status::OK);
                     return Poll::Ready(Some(Ok(Frame::data(message))));

@@ -1,4 +1,4 @@
-//! Services that are not ours, as tonic has them: health (which follows the drain) and reflection, v1 and v1alpha.
+//! Adapter for tonic's stock services: health, which reflects readiness and draining, and reflection (v1 and v1alpha).
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -33,7 +33,7 @@ use crate::http::ledger::Purpose;
 use crate::http::payload::Kind as PayloadKind;
 use crate::http::watch::Connection;
 
-/// The services of one front.
+/// The tonic services of one worker.
 pub(crate) struct Services {
     services: Vec<(&'static str, RefCell<Serve>)>,
     reporter: HealthReporter,
@@ -44,10 +44,10 @@ type Answering = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>>
 type Serve = Box<dyn FnMut(Request<Fed>) -> Answering>;
 
 impl Services {
-    /// Healthy, and able to tell what is served.
+    /// Creates the services, with the health status `SERVING`.
     ///
     /// # Errors
-    /// When the descriptors do not fit each other, which is our mistake.
+    /// Fails if the compiled-in descriptors are inconsistent, which is a bug.
     pub(crate) async fn new() -> Result<Self, tonic_reflection::server::Error> {
         let builder = || {
             tonic_reflection::server::Builder::configure()
@@ -55,7 +55,7 @@ impl Services {
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
         let (reporter, health) = tonic_health::server::health_reporter();
-        // Clients that compress do so whatever they call.
+        // A client that enables compression uses it for every service.
         let health =
             health.accept_compressed(Gzip).accept_compressed(Zstd).max_decoding_message_size(REQUEST_BYTES_MAX);
         let v1 = builder().build_v1()?.accept_compressed(Gzip).accept_compressed(Zstd);
@@ -77,7 +77,7 @@ impl Services {
         self.report(if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
     }
 
-    /// Wakes the calls that are open.
+    /// Wakes all open streaming calls.
     pub(crate) fn wake_all(&self) {
         self.guests.wake_all();
     }
@@ -98,11 +98,11 @@ where
     Box::new(move |request| Box::pin(service.call(request)))
 }
 
-/// Answers a call that is none of the package. No access token is needed: nothing is told that the documentation does not
-/// say. Whoever stays has a place among the guests.
+/// Handles a call outside the `s2.v1alpha` package. These calls need no access token, because they reveal only
+/// documented information. A streaming call occupies an anonymous call slot.
 ///
 /// # Errors
-/// When there is no such method, or no place.
+/// Fails if the method does not exist or no slot is available.
 pub(crate) async fn serve(
     front: &Rc<Front>,
     services: &Services,
@@ -122,7 +122,7 @@ pub(crate) async fn serve(
         return Err(Refused::too_late(false));
     };
     let (answered, body) = answered.unwrap_or_else(|never| match never {}).into_parts();
-    // An answer that has nothing but a status ends with its head.
+    // A trailers-only response has no body.
     let kind = if body.is_end_stream() {
         PayloadKind::Empty
     } else {
@@ -134,12 +134,13 @@ pub(crate) async fn serve(
     Ok(answer)
 }
 
-/// The request as the service gets it: it may keep what it gets for long, so of the head only what concerns it.
+/// Builds the request for a tonic service. Copies only the relevant headers, because the service may retain the request
+/// for a long time.
 fn request(parts: &Parts, body: Inflow) -> Request<Fed> {
     let mut request = Request::new(Fed::by(body));
     *request.method_mut() = parts.method.clone();
     *request.version_mut() = parts.version;
-    *request.uri_mut() = parts.uri.path().parse().expect("the path of a URI is one");
+    *request.uri_mut() = parts.uri.path().parse().expect("the path of a URI is a valid URI");
     let concerns = |name: &str| name.starts_with("grpc-") || matches!(name, "content-type" | "te");
     let headers =
         parts.headers.iter().filter(|(name, value)| concerns(name.as_str()) && value.len() <= VALUE_BYTES_MAX);
@@ -147,7 +148,7 @@ fn request(parts: &Parts, body: Inflow) -> Request<Fed> {
     request
 }
 
-/// A body that may be sent to another thread, as these services want it: fed from one that may not.
+/// A `Send` request body, as tonic requires. A local task feeds it from the non-`Send` body.
 struct Fed(mpsc::Receiver<Bytes>);
 
 impl Fed {
@@ -159,7 +160,7 @@ impl Fed {
                     frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,
                     () = feed.closed() => return,
                 };
-                // What breaks off ends early: a message that is cut short is refused.
+                // A transport error ends the body early; tonic rejects the truncated message.
                 let Some(Ok(frame)) = frame else { return };
                 if let Ok(data) = frame.into_data()
                     && feed.send(data).await.is_err()
@@ -183,15 +184,15 @@ impl http_body::Body for Fed {
 
 impl fmt::Debug for Services {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Services").finish_non_exhaustive()
+        f.debug_struct("TonicServices").finish_non_exhaustive()
     }
 }
 
-/// Largest message of a request: a name. A larger one is refused.
+/// Maximum size of a request message, which only contains a name. Larger messages are rejected.
 const REQUEST_BYTES_MAX: usize = 4096;
-/// What is kept for a call that stays, in round figures.
+/// Approximate memory of an open streaming call, in bytes.
 const STAY_BYTES: usize = 8 << 10;
-/// Largest value of a header that such a service gets to see: names of codings and times.
+/// Maximum length of a forwarded header value. These headers only contain encodings and timeouts.
 const VALUE_BYTES_MAX: usize = 256;
-/// The first message of a request has to come within this time, or the call ends.
+/// The call ends if its first message does not arrive within this time.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! What a service that is not ours answers, piece by piece.
+//! Adapts the response body of a tonic service to the memory budget and to shutdown.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -15,17 +15,17 @@ use crate::http::ledger::chunk::Chunk;
 use crate::http::ledger::{Charge, Party, Purpose};
 use crate::phase::Phase;
 
-/// What such a service answers.
+/// The response body of a tonic service.
 pub(crate) struct Foreign {
     pub(super) body: Body,
     pub(super) party: Rc<Party>,
-    /// For those that stay, with what is kept for one.
+    /// The slot and memory charge of a streaming call.
     pub(super) place: Option<(GuestPlace, Charge)>,
     pub(super) front: Rc<Front>,
 }
 
 impl Foreign {
-    /// The next frame.
+    /// Polls for the next frame.
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Chunk>>, ApiError>> {
         if let Some(Err(error)) = self.place.as_ref().map(|(place, _)| place.polled(cx)) {
             return Poll::Ready(Err(error));

@@ -1,5 +1,7 @@
-//! Calls that stay open and for which nobody says who he is: watches of the health, and reflection. They have places of their
-//! own, few, so that they take none from sessions. Whoever comes when there is no place takes that of whoever has most.
+//! Limits on unauthenticated streaming calls: health watches and reflection.
+//!
+//! These calls have a small pool of their own, so that they cannot take slots from sessions. When the pool is full, a
+//! new call evicts the oldest call of the connection that has the most.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,12 +10,12 @@ use std::task::{Context, Waker};
 
 use api::{ApiError, Code};
 
-/// Such calls on one connection; more are refused. A client watches each service once.
+/// Maximum anonymous calls per connection; further calls are rejected. A client needs one watch per service.
 const CONNECTION_MAX: usize = 16;
-/// And on one front.
+/// Maximum anonymous calls per worker.
 const FRONT_MAX: usize = 1024;
 
-/// The guests of a front.
+/// The open anonymous calls of a worker.
 #[derive(Default)]
 pub(crate) struct Guests {
     next_id: Cell<u64>,
@@ -26,7 +28,7 @@ struct Guest {
     waker: RefCell<Option<Waker>>,
 }
 
-/// A place among the guests, given back on drop.
+/// The slot of one anonymous call. Released on drop.
 pub(crate) struct GuestPlace {
     guests: Rc<Guests>,
     id: u64,
@@ -34,22 +36,23 @@ pub(crate) struct GuestPlace {
 }
 
 impl Guests {
-    /// Takes a place for a call on the connection of this number.
+    /// Acquires a slot for a call on the connection with this ID.
     ///
     /// # Errors
-    /// 429 `rate_limited` when the connection has enough of them.
+    /// 429 `rate_limited` if the connection is at its limit.
     pub(crate) fn enter(self: &Rc<Self>, connection: u64) -> Result<GuestPlace, ApiError> {
         let mut open = self.open.borrow_mut();
         if open.values().filter(|guest| guest.connection == connection).count() >= CONNECTION_MAX {
             let message =
-                format!("too many open calls without a token on this connection: at most {CONNECTION_MAX}, end one");
+                format!("too many open calls without a token on this connection (limit {CONNECTION_MAX}); end one and \
+                 retry");
             return Err(ApiError::new(Code::RateLimited, message));
         }
         if open.len() >= FRONT_MAX
             && let Some(id) = oldest_of_most(&open)
         {
-            // Out of the list at once, so that the next one to come finds another.
-            let guest = open.remove(&id).expect("it was found there");
+            // Remove the victim now, so that the next new call evicts a different one.
+            let guest = open.remove(&id).expect("the victim is in the map");
             guest.has_to_go.set(true);
             guest.wake();
         }
@@ -60,14 +63,14 @@ impl Guests {
         Ok(GuestPlace { guests: Rc::clone(self), id, guest })
     }
 
-    /// Wakes every guest.
+    /// Wakes all open calls.
     pub(crate) fn wake_all(&self) {
         let guests: Vec<_> = self.open.borrow().values().cloned().collect();
         guests.iter().for_each(|guest| guest.wake());
     }
 }
 
-/// The oldest guest of the connection that has the most of them.
+/// Returns the oldest call of the connection that has the most calls.
 fn oldest_of_most(open: &BTreeMap<u64, Rc<Guest>>) -> Option<u64> {
     let mut by_connection = BTreeMap::<u64, (usize, u64)>::new();
     for (id, guest) in open {
@@ -86,17 +89,17 @@ impl Guest {
 }
 
 impl GuestPlace {
-    /// The call is being polled. Its task is woken when something is to be looked at.
+    /// Registers the task's waker and checks that the call has not been evicted.
     ///
     /// # Errors
-    /// 503 `unavailable` when somebody else has got its place.
+    /// 503 `unavailable` if the call was evicted.
     pub(crate) fn polled(&self, cx: &Context<'_>) -> Result<(), ApiError> {
         match &mut *self.guest.waker.borrow_mut() {
             Some(waker) => waker.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
         }
         if self.guest.has_to_go.get() {
-            let message = format!("more than {FRONT_MAX} calls without a token are open: connect again to go on");
+            let message = format!("call evicted: more than {FRONT_MAX} calls without a token are open; reconnect to continue");
             return Err(ApiError::new(Code::Unavailable, message));
         }
         Ok(())
@@ -117,11 +120,11 @@ mod tests {
     fn whoever_has_most_makes_room() {
         let guests = Rc::new(Guests::default());
         let cx = Context::from_waker(Waker::noop());
-        let lone = guests.enter(0).expect("a place");
+        let lone = guests.enter(0).expect("a slot");
         let many: Vec<_> =
-            (1..FRONT_MAX as u64).map(|n| guests.enter(1 + n / CONNECTION_MAX as u64).expect("a place")).collect();
-        assert!(guests.enter(2).is_err(), "it has enough");
-        let next = guests.enter(u64::MAX).expect("a place that another has left");
+            (1..FRONT_MAX as u64).map(|n| guests.enter(1 + n / CONNECTION_MAX as u64).expect("a slot")).collect();
+        assert!(guests.enter(2).is_err(), "the connection is at its limit");
+        let next = guests.enter(u64::MAX).expect("another call is evicted");
         assert_eq!(guests.open.borrow().len(), FRONT_MAX);
         assert!(lone.polled(&cx).is_ok() && next.polled(&cx).is_ok());
         assert_eq!(many.iter().filter(|place| place.polled(&cx).is_err()).count(), 1);

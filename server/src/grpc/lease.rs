@@ -1,4 +1,4 @@
-//! `LeaseService` (docs/leases.md).
+//! `LeaseService` (docs/guides/leases.md).
 
 use api::grpc::status::{Status, StatusCode};
 use api::grpc::{decode, v1alpha};

@@ -1,5 +1,6 @@
-//! An append session before its first message, which names the stream. The answer has begun by then: clients wait for its
-//! head before they send anything.
+//! The start of a gRPC append session, up to the first message, which names the stream.
+//!
+//! The response head is sent before that message arrives, because clients wait for it before they send anything.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,17 +31,17 @@ use crate::http::session::Place;
 use crate::http::watch::Connection;
 use crate::phase::Phase;
 
-/// A session that is being opened.
+/// An append session whose stream is not resolved yet.
 pub(crate) struct Opening {
     front: Rc<Front>,
     connection: Rc<Connection>,
-    /// Those that count for the session: the others may be large, and the first message may never come.
+    /// Only the headers that the session needs. The others may be large, and the first message may never arrive.
     headers: HeaderMap,
     access: Access,
     basin: Arc<BasinInfo>,
-    /// Until the session takes them over.
+    /// `None` once the session has taken ownership.
     parts: Option<Parts>,
-    /// The stream is being looked up, for this first input.
+    /// The stream lookup in progress, and the first input with its size in bytes.
     resolving: Option<(Resolving, (usize, AppendInput))>,
 }
 
@@ -48,7 +49,7 @@ struct Parts {
     place: Place,
     body: Inflow,
     decoder: MessageDecoder,
-    /// For what the decoder has.
+    /// Memory charge for the partial message in the decoder.
     unfinished: Charge,
 }
 
@@ -56,7 +57,7 @@ type Resolved = Result<(Seat, ((ShardId, Target), Option<Sealer>)), ApiError>;
 type Resolving = Pin<Box<dyn Future<Output = Resolved>>>;
 
 impl Opening {
-    /// Nothing was read yet.
+    /// Creates the initial state, before any of the body is read.
     #[must_use]
     pub(crate) fn new(
         (front, connection): (&Rc<Front>, &Rc<Connection>),
@@ -78,13 +79,14 @@ impl Opening {
         }
     }
 
-    /// The session, once its first message has come and its stream is there; none when no message came at all.
+    /// Returns the session once the first message has arrived and its stream is resolved. Returns `None` if the request
+    /// ends without a message.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Box<AppendSession>>, ApiError>> {
         if self.resolving.is_none() {
             let Some(first) = ready!(self.poll_first(cx))? else { return Poll::Ready(Ok(None)) };
             self.resolving = Some((self.resolve(&first.1)?, first));
         }
-        let Some((resolving, _)) = &mut self.resolving else { unreachable!("it was just begun") };
+        let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
         let (seat, (at, sealer)) = ready!(resolving.as_mut().poll(cx))?;
         let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
             unreachable!("a session is opened once")
@@ -97,9 +99,9 @@ impl Opening {
         Poll::Ready(Ok(Some(Box::new(session))))
     }
 
-    /// The first message, and how many bytes it has.
+    /// Polls for the first message and its size in bytes.
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, AppendInput)>, ApiError>> {
-        let Parts { place, body, decoder, unfinished } = self.parts.as_mut().expect("it is not open yet");
+        let Parts { place, body, decoder, unfinished } = self.parts.as_mut().expect("the session has not started yet");
         place.polled(cx);
         if self.front.back.ending.phase() >= Phase::Ending {
             return Poll::Ready(Err(Failure::from(Unavailable::Draining).into()));
@@ -119,7 +121,7 @@ impl Opening {
                 }
                 None => return Poll::Ready(decoder.finish().map(|()| None)),
                 Some(Err(error)) => {
-                    let why = format!("the request body broke off: {error}");
+                    let why = format!("the request body was interrupted: {error}");
                     return Poll::Ready(Err(ApiError::new(Code::ClientHangup, why)));
                 }
             }
@@ -131,7 +133,7 @@ impl Opening {
         let name = self.access.stream_in(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
         let on = On { basin: Some(&self.basin.name), stream: Some(&name), token: None };
         self.access.permit_any(&[Operation::Append, Operation::Trim, Operation::Fence], on)?;
-        self.parts.as_mut().expect("it is not open yet").place.stand_up();
+        self.parts.as_mut().expect("the session has not started yet").place.stand_up();
         let seat = self.front.limits.seat_for(self.access.token_id(), &self.basin.name, &name)?;
         let (front, headers, access) = (Rc::clone(&self.front), self.headers.clone(), self.access.clone());
         let stream = (Arc::clone(&self.basin), name);

@@ -1,4 +1,4 @@
-//! Calls that end with a status other than OK, and how a status is sent.
+//! gRPC call errors, and the encoding of a status in headers or trailers.
 
 use api::ApiError;
 use api::grpc::status::{Status, StatusCode};
@@ -9,12 +9,12 @@ use super::begun;
 use crate::http::answer::Answer;
 use crate::http::payload::Kind;
 
-/// Why a call is refused.
+/// The error of a failed call.
 #[derive(Debug)]
 pub(crate) struct Refused {
-    /// What the client is told.
+    /// The status that is sent to the client.
     pub(crate) status: Status,
-    /// What REST would say, for the metrics.
+    /// The equivalent HTTP status, for metrics.
     pub(crate) http_status: u16,
 }
 
@@ -31,18 +31,18 @@ impl From<Failure> for Refused {
 }
 
 impl Refused {
-    /// The time that the client gave is over.
+    /// Returns the error for an expired client deadline.
     #[must_use]
     pub(crate) fn too_late(may_have_happened: bool) -> Self {
         let message = if may_have_happened {
-            "the deadline has passed: what was asked for may or may not have happened"
+            "deadline exceeded; the operation may or may not have been applied"
         } else {
-            "the deadline has passed, and nothing has happened"
+            "deadline exceeded; the operation was not applied"
         };
         Self { status: Status::new(StatusCode::DeadlineExceeded, "request_timeout", message), http_status: 408 }
     }
 
-    /// There is no such method.
+    /// Returns the error for an unknown method.
     #[must_use]
     pub(crate) fn no_such_method(path: &str) -> Self {
         let path: String = path.chars().take(200).collect();
@@ -50,7 +50,7 @@ impl Refused {
         Self { status, http_status: 404 }
     }
 
-    /// An answer that has nothing but the status.
+    /// Returns a trailers-only response with the status.
     #[must_use]
     pub(crate) fn answer(&self) -> Answer {
         let mut answer = begun(Kind::Empty);
@@ -59,7 +59,7 @@ impl Refused {
     }
 }
 
-/// The trailers of a call that ends so.
+/// Returns the trailers that carry `status`.
 #[must_use]
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(4);

@@ -1,11 +1,11 @@
-//! The methods of the package, by their paths.
+//! The methods of the `s2.v1alpha` package and their paths.
 
 use crate::route::{APPEND_SESSION_ROW, READ_SESSION_ROW, Route};
 use http::Method;
 
-/// A method.
+/// A gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each is what the package calls so")]
+#[allow(missing_docs, reason = "each variant is named after its gRPC method")]
 pub(crate) enum Rpc {
     ListBasins,
     CreateBasin,
@@ -36,7 +36,7 @@ pub(crate) const SERVICES: [&str; 4] =
     ["s2.v1alpha.AccountService", "s2.v1alpha.BasinService", "s2.v1alpha.StreamService", "s2.v1alpha.LeaseService"];
 
 impl Rpc {
-    /// The method of a path.
+    /// Returns the method with this request path.
     #[must_use]
     pub(crate) fn parse(path: &str) -> Option<Self> {
         Some(match path.strip_prefix("/s2.v1alpha.")? {
@@ -66,7 +66,7 @@ impl Rpc {
         })
     }
 
-    /// Its row in the metrics: that of the REST route which does the same.
+    /// Returns the metrics row, which is that of the equivalent REST route.
     #[must_use]
     pub(crate) fn row(self) -> usize {
         let (route, method) = match self {
@@ -86,7 +86,7 @@ impl Rpc {
         route.metrics_row(&method)
     }
 
-    /// Whether it may have done something although its answer never came.
+    /// Returns true if the method has side effects, which may apply even if the client receives no response.
     #[must_use]
     pub(crate) const fn changes_something(self) -> bool {
         match self {
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
     use crate::route::ROUTE_NAMES;
 
-    /// The least that is to be known of descriptors to find the methods in them.
+    /// The subset of `FileDescriptorSet` that is needed to list the methods.
     #[derive(Clone, PartialEq, prost::Message)]
     struct Files {
         #[prost(message, repeated, tag = "1")]

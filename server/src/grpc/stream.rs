@@ -1,4 +1,4 @@
-//! `StreamService`: appends and reads, one by one and in sessions (s2-wire.md 5.4).
+//! `StreamService`: unary and streaming appends and reads.
 
 use api::compression::Compressor;
 use api::grpc::append::{AppendInput, append_request, append_response};
@@ -24,7 +24,7 @@ use crate::http::read_session::{self, Responses};
 use crate::meters::Meter;
 use crate::router::not_deleting;
 
-/// An append is permitted by any of these; which, its records decide.
+/// An append needs at least one of these operations. Its records determine which ones.
 const APPENDS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
 
 impl Call<'_> {
@@ -47,9 +47,9 @@ impl Call<'_> {
         Ok(Reply::Message(append_response(&ack(&appended)), None))
     }
 
-    /// The answer begins at once; the first message says which stream is meant.
+    /// Starts an append session. The response starts immediately; the first message names the stream.
     pub(super) fn append_session(&self, body: Inflow, encoding: Compression) -> Result<Kind, Refused> {
-        // Which stream it is nobody knows yet; whether that may be used is seen then.
+        // The stream is not known yet. Its permission is checked when the first message arrives.
         let basin = self.basin(&APPENDS, None)?;
         Conditions::of(self.headers(), &self.access)?;
         not_deleting(&basin)?;
@@ -107,7 +107,7 @@ impl Call<'_> {
     }
 }
 
-/// What REST calls an error is an answer here: where the tail is.
+/// Converts REST's "position not yet written" error into a response that carries the tail, as gRPC requires.
 fn at_tail(error: ApiError) -> Result<Outgoing, ApiError> {
     match error.body {
         ErrorBody::Unwritten(tail) => Ok(wire::tail_response(tail)),

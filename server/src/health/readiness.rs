@@ -1,6 +1,6 @@
 //! Readiness: whether requests for Native streams succeed through this node.
 //!
-//! Knowing a leader proves little, because the connection to it may be broken or it may be unable to commit. The node
+//! Knowing a leader is not enough, because the connection to it may be broken or it may be unable to commit. The node
 //! therefore probes the leader of every group over the path that client requests take. The node is ready while every
 //! group has passed a probe within the time that a request waits for a leader. See ADR 0039.
 
@@ -56,6 +56,13 @@ impl Readiness {
         let is_recent = |at: Instant| at.elapsed() <= ELECTION_TIME_MAX;
         let unavailable_count = passed_at.values().filter(|at| !at.is_some_and(is_recent)).count();
         if unavailable_count == 0 { Ok(()) } else { Err(NotReady { unavailable_count, groups_count: passed_at.len() }) }
+    }
+
+    /// Returns the seconds since this node stopped being ready, or `None` if it is ready or has never been.
+    pub(crate) fn not_ready_secs(&self) -> Option<u64> {
+        // `None` sorts first, so a group that has never passed a probe yields `None`.
+        let oldest_pass = self.lock().values().copied().min().flatten()?;
+        Some(oldest_pass.elapsed().checked_sub(ELECTION_TIME_MAX)?.as_secs())
     }
 
     /// Probes all groups until the worker stops. One worker of each node runs this.

@@ -1,4 +1,4 @@
-//! `/`: who this is, and where to go from here.
+//! The root page (`/`): the server's name and version, and links to its endpoints and documentation.
 
 use http::header::VARY;
 use http::{HeaderValue, StatusCode};
@@ -7,7 +7,7 @@ use serde_json::json;
 use super::answer::{self, Answer};
 use crate::version::{COMMIT, FULL, VERSION};
 
-/// JSON for who accepts it by name, else text.
+/// Returns the root page: JSON if `accept` names `application/json` explicitly, otherwise plain text.
 #[must_use]
 pub(crate) fn answer(accept: Option<&str>) -> Answer {
     let wants_json =
@@ -20,11 +20,11 @@ pub(crate) fn answer(accept: Option<&str>) -> Answer {
         answer::json(StatusCode::OK, about.to_string())
     } else {
         let about = format!(
-            "millrace {FULL}: a durable stream store that speaks the S2 API\n\n\
-             API             /v1, described at /openapi.json; gRPC on the same port\n\
-             S2's own pages  {API_DOCUMENTATION}\n\
-             Documentation   {DOCUMENTATION}\n\
-             State           /health, /livez, /readyz, /caughtupz, /metrics\n"
+    "millrace {FULL}: a durable stream store that implements the S2 API\n\n\
+     API             /v1, described at /openapi.json; gRPC on the same port\n\
+     S2 API docs     {API_DOCUMENTATION}\n\
+     Documentation   {DOCUMENTATION}\n\
+     Monitoring      /health, /livez, /readyz, /caughtupz, /metrics\n"
         );
         answer::full(StatusCode::OK, "text/plain", about)
     };
@@ -34,4 +34,4 @@ pub(crate) fn answer(accept: Option<&str>) -> Answer {
 
 const API_DOCUMENTATION: &str = "https://s2.dev/docs";
 const DOCUMENTATION: &str =
-    "README.md and docs/ in the source of this version; docs/quick-start.md is the first half hour";
+    "README.md and docs/ in the source of this version; start with docs/getting-started/quick-start.md";

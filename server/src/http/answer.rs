@@ -1,4 +1,4 @@
-//! Answers as hyper takes them. Few headers: most requests are small.
+//! Constructors for HTTP responses. They set few headers, because most requests and responses are small.
 
 use api::compression::Compressor;
 use api::negotiate;
@@ -18,17 +18,17 @@ use super::payload::{Kind, Payload};
 use super::watch::Connection;
 use crate::openapi;
 
-/// An answer.
+/// An HTTP response.
 pub(crate) type Answer = Response<Payload>;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const RETRY_AFTER_MS: HeaderName = HeaderName::from_static("retry-after-ms");
-/// What browsers may read beside the simple headers.
+/// Response headers that browsers may read in addition to the CORS-safelisted ones.
 const EXPOSED: HeaderValue = HeaderValue::from_static("s2-provision-result, retry-after-ms, content-encoding");
-/// How long browsers may remember a preflight, in seconds.
+/// Time for which browsers may cache a preflight response, in seconds.
 const PREFLIGHT_SECS: HeaderValue = HeaderValue::from_static("3600");
 
-/// `status` with a body.
+/// Returns a response with a complete body.
 #[must_use]
 pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
     let mut answer = Response::new(Payload::new(Kind::Full(body.into())));
@@ -37,13 +37,13 @@ pub(crate) fn full(status: StatusCode, content_type: &'static str, body: impl In
     answer
 }
 
-/// `status` with a JSON body.
+/// Returns a response with a JSON body.
 #[must_use]
 pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Answer {
     full(status, "application/json", body)
 }
 
-/// The description of the API. Its bytes are shared: an answer that nobody takes costs next to nothing.
+/// Returns the OpenAPI document. All responses share its bytes, so an unread response costs almost no memory.
 #[must_use]
 pub(crate) fn openapi(connection: &Connection, accept_encoding: Option<&str>) -> Answer {
     let whole = openapi::document(Compression::None);
@@ -54,7 +54,7 @@ pub(crate) fn openapi(connection: &Connection, accept_encoding: Option<&str>) ->
     answer
 }
 
-/// `status` with no body; `content-length: 0` where the status allows one.
+/// Returns a response without a body. It has `content-length: 0` if the status allows that header.
 #[must_use]
 pub(crate) fn empty(status: StatusCode) -> Answer {
     let mut answer = Response::new(Payload::new(Kind::Empty));
@@ -62,7 +62,7 @@ pub(crate) fn empty(status: StatusCode) -> Answer {
     answer
 }
 
-/// 200 and a body that goes on.
+/// Returns a 200 response with a streaming body.
 #[must_use]
 pub(crate) fn streaming(content_type: &'static str, kind: Kind) -> Answer {
     let mut answer = Response::new(Payload::new(kind));
@@ -73,7 +73,7 @@ pub(crate) fn streaming(content_type: &'static str, kind: Kind) -> Answer {
     answer
 }
 
-/// An error, always in JSON.
+/// Returns an error response, which is always JSON.
 #[must_use]
 pub(crate) fn error(error: &ApiError) -> Answer {
     let mut answer = Response::new(Payload::new(Kind::Full(error.body_json().into())));
@@ -85,41 +85,42 @@ pub(crate) fn error(error: &ApiError) -> Answer {
     answer
 }
 
-/// 404 for a path that is none of ours.
+/// Returns the 404 response for an unknown path.
 #[must_use]
 pub(crate) fn no_such_route() -> Answer {
     json(StatusCode::NOT_FOUND, r#"{"code":"not_found","message":"no such route"}"#)
 }
 
-/// 405, with what is allowed.
+/// Returns a 405 response that lists the allowed methods.
 #[must_use]
 pub(crate) fn method_not_allowed(allow: &'static str) -> Answer {
-    let body = format!(r#"{{"code":"method_not_allowed","message":"this route answers {allow}"}}"#);
+    let body = format!(r#"{{"code":"method_not_allowed","message":"this route supports only {allow}"}}"#);
     let mut answer = json(StatusCode::METHOD_NOT_ALLOWED, body);
-    // HEAD is answered wherever GET is, which is always named first.
+    // Every route that supports GET also supports HEAD. GET is always listed first.
     let allow = match allow.strip_prefix("GET") {
-        Some(rest) => HeaderValue::try_from(format!("GET, HEAD{rest}")).expect("names of methods"),
+        Some(rest) => HeaderValue::try_from(format!("GET, HEAD{rest}")).expect("method names are valid in a header"),
         None => HeaderValue::from_static(allow),
     };
     answer.headers_mut().insert(ALLOW, allow);
     answer
 }
 
-/// 417 for a client that sends no body before it is told to, which HTTP/2 is not.
+/// Returns the 417 response for an HTTP/2 client that waits for `100 Continue`.
 #[must_use]
 pub(crate) fn expectation_failed() -> Answer {
-    let why = r#"{"code":"bad_header","message":"over HTTP/2 nothing is said before the body comes: send it without `expect`"}"#;
+    let why = r#"{"code":"bad_header","message":"`Expect: 100-continue` is not supported over HTTP/2; omit the `expect` header"}"#;
     json(StatusCode::EXPECTATION_FAILED, why)
 }
 
-/// Of a head that could be read. `bad_head` has what stands for hyper's own answer to one that HTTP/1.1 does not read.
+/// Returns the 431 response for a head that was parsed. `MonitoredSocket` covers HTTP/1.1 heads that hyper itself
+/// rejects.
 #[must_use]
 pub(crate) fn head_too_large() -> Answer {
     let why = r#"{"code":"bad_header","message":"the request's head is too large: send fewer headers, or shorter ones (64 KiB in all)"}"#;
     json(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why)
 }
 
-/// The same without its body: what a HEAD is answered.
+/// Removes the body of a response to a HEAD request, and keeps its length.
 #[must_use]
 pub(crate) fn without_body(mut answer: Answer) -> Answer {
     if let Some(len) = answer.body().size_hint().exact() {
@@ -128,13 +129,13 @@ pub(crate) fn without_body(mut answer: Answer) -> Answer {
     answer.map(|_| Payload::new(Kind::Empty))
 }
 
-/// A header's value as text; what is not ASCII counts as absent.
+/// Returns a header value as text. A non-ASCII value counts as absent.
 #[must_use]
 pub(crate) fn header(headers: &HeaderMap, name: impl http::header::AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Compresses a large whole body as the client likes it.
+/// Compresses a large, complete body with an encoding that the client accepts.
 #[must_use]
 pub(crate) fn compressed(mut answer: Answer, accept_encoding: Option<&str>) -> Answer {
     let Kind::Full(body) = answer.body().kind() else { return answer };
@@ -151,7 +152,7 @@ pub(crate) fn compressed(mut answer: Answer, accept_encoding: Option<&str>) -> A
     answer
 }
 
-/// Says how the body is compressed, if it is.
+/// Sets the headers that describe the body's compression, if any.
 fn is_compressed(answer: &mut Answer, compression: Compression) {
     if let Some(coding) = compression.as_str() {
         answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
@@ -159,7 +160,7 @@ fn is_compressed(answer: &mut Answer, compression: Compression) {
     }
 }
 
-/// Lets a page of `origin` read the answer.
+/// Adds the CORS headers that let a page from `origin` read the response.
 pub(crate) fn allow_origin(answer: &mut Answer, origin: HeaderValue) {
     let headers = answer.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -168,7 +169,8 @@ pub(crate) fn allow_origin(answer: &mut Answer, origin: HeaderValue) {
     headers.append(VARY, HeaderValue::from_static("origin"));
 }
 
-/// Answers a preflight: whatever is asked for is allowed. `None` when `request` is none.
+/// Returns a CORS preflight response that allows the requested method and headers, or `None` if `request` is not a
+/// preflight.
 #[must_use]
 pub(crate) fn preflight(request: &HeaderMap) -> Option<Answer> {
     let method = request.get(ACCESS_CONTROL_REQUEST_METHOD)?;

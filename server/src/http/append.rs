@@ -1,4 +1,4 @@
-//! POST records: one batch, or the opening of a session (s2-wire.md 1.4, 1.6, 4.3).
+//! Append handlers: unary appends and the start of append sessions (docs/reference/s2-compatibility.md).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use crate::route;
 use crate::router::{not_deleting, stream_spec};
 use crate::store::unexpected;
 
-/// POST `/streams/{stream}/records`. Returns the row of the metrics beside the answer.
+/// Handles POST `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
 /// # Errors
-/// As the spec says; once a session is open its errors are part of its body.
+/// The append errors of the S2 API. Once a session is open, its errors are sent in the response body.
 pub(crate) async fn append(
     front: &Rc<Front>,
     connection: &Rc<Connection>,
@@ -76,7 +76,7 @@ pub(crate) async fn append(
     let input = match input {
         Wire::Json => {
             let input = json::append_input(&bytes, negotiate::format(header(headers, &S2_FORMAT))?)?;
-            // The records were copied.
+            // The parser copied the records, so the body can be freed.
             drop(bytes);
             input
         }
@@ -90,10 +90,11 @@ pub(crate) async fn append(
     Ok((6, answer::full(StatusCode::OK, output.content_type(), body)))
 }
 
-/// POST `/{basin}/{stream}`, whatever its content type is. A basin that is missing, and may be, is made.
+/// Handles the legacy append, POST `/{basin}/{stream}`, with any content type. Creates the basin named by `missing`, if
+/// any.
 ///
 /// # Errors
-/// As an append.
+/// See [`append`].
 pub(crate) async fn first_form(
     front: &Rc<Front>,
     connection: &Rc<Connection>,
@@ -112,7 +113,7 @@ pub(crate) async fn first_form(
         input.as_ref().map_err(Clone::clone)?;
         front.back.meters.account(Meter::operation(Operation::CreateBasin));
         create_first_basin(front.back.store.by(access), &front.back.router, basin).await?;
-        // Another node may have made it.
+        // Refresh the metadata, because another node may have created the basin.
         front.back.know_basin(None).await?;
     }
     let stream = locate()?;
@@ -121,7 +122,7 @@ pub(crate) async fn first_form(
     Ok(answer::json(StatusCode::OK, json::first_form_ack(&ack(&appended))))
 }
 
-/// Reads the body before anything is refused, so that the connection stays usable.
+/// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
 async fn whole_body(
     front: &Front,
     whose: (&Rc<Connection>, &Rc<Party>),
@@ -135,7 +136,7 @@ async fn whole_body(
     Ok(body)
 }
 
-/// What is known of an append beside its records.
+/// The parameters of an append other than its records.
 pub(crate) struct Opening<'a> {
     headers: &'a HeaderMap,
     access: &'a Access,
@@ -143,7 +144,7 @@ pub(crate) struct Opening<'a> {
 }
 
 impl<'a> Opening<'a> {
-    /// By the headers or the metadata of its request.
+    /// Parses the options from HTTP headers or gRPC metadata.
     ///
     /// # Errors
     /// 400 `bad_header`.
@@ -152,14 +153,14 @@ impl<'a> Opening<'a> {
         Ok(Self { headers, access, config: stream_config_header(headers)? })
     }
 
-    /// A copy of what [`Opening::of`] looks at, to be kept until the stream is known. What comes with a head shares its
-    /// memory, all of it.
+    /// Copies the headers that [`AppendRequestOptions::from_headers`] reads, to be retained until the stream is known.
+    /// The copy is deep, because a shared value would pin the buffer of the entire request head.
     #[must_use]
     pub(crate) fn kept_of(headers: &HeaderMap) -> HeaderMap {
         let mut kept = HeaderMap::new();
         for name in [&encryption::HEADER, &STREAM_CONFIG] {
             if let Some(value) = headers.get(name) {
-                let copy = HeaderValue::from_bytes(value.as_bytes()).expect("it was one");
+                let copy = HeaderValue::from_bytes(value.as_bytes()).expect("copied from a valid header value");
                 kept.insert(name.clone(), copy);
             }
         }
@@ -170,7 +171,7 @@ impl<'a> Opening<'a> {
 /// Appends one batch and waits until it is durable.
 ///
 /// # Errors
-/// As the spec says.
+/// The append errors of the S2 API.
 pub(crate) async fn append_batch(
     front: &Rc<Front>,
     connection: &Connection,
@@ -197,18 +198,19 @@ pub(crate) async fn append_batch(
     Ok(appended)
 }
 
-/// Whether an append to a stream that is missing creates it: the basin says so, and needs `append` alone. Who may only trim
-/// or fence creates nothing.
+/// Returns true if an append creates a missing stream. This requires the basin's setting and the `append` permission,
+/// but not `create-stream`. A token that may only trim or fence creates nothing.
 fn creates(basin: &BasinInfo, access: &Access) -> bool {
     basin.config.create_stream_on_append && access.may(Operation::Append)
 }
 
-/// Appends one batch, sealed for the cipher of whatever stream has the name when it arrives. The cipher of a stream that
-/// exists is its own, not the basin's, so the shard has the last word: it takes a batch only under the stream's cipher, and
-/// else says which that is.
+/// Appends one batch, encrypted with the cipher of the stream that has the name when the batch arrives.
+///
+/// An existing stream has its own cipher, which may differ from the basin's, so the shard decides. It accepts a batch
+/// only under the stream's cipher, and otherwise replies with the correct cipher.
 ///
 /// # Errors
-/// As the spec says.
+/// The append errors of the S2 API.
 pub(crate) async fn append_sealed(
     caller: Caller<'_>,
     headers: &HeaderMap,
@@ -217,15 +219,16 @@ pub(crate) async fn append_sealed(
     create: Option<StreamSpec>,
 ) -> Result<Appended, ApiError> {
     let AppendConditions { match_seq_num, fencing_token } = conditions;
-    // Whoever sends a key, or creates a stream with a cipher, asks first: its records leave the front sealed only.
+    // A request that has a key, or would create an encrypted stream, looks up the cipher first, so that its records
+    // never leave the worker in plaintext.
     if !encryption::has_key(headers) && create.as_ref().is_none_or(|spec| spec.cipher.is_none()) {
-        // Without a key there is one try: it needs no copy of the batch.
+        // Without a key there is only one attempt, so the batch need not be cloned.
         let append =
             Append { target: target.clone(), batch, match_seq_num, fencing_token, create, session: None, origin: None };
         let reply = caller.store().ask(shard, Op::Append(append)).await?;
         if let Reply::OtherCipher(stream, cipher) = reply {
             encryption::sealer(headers, cipher, &target, stream)?;
-            unreachable!("a clear batch is given back by a stream with a cipher only, and there is no key");
+            unreachable!("only an encrypted stream rejects a plaintext batch, and the request has no key");
         }
         let Reply::Appended(appended) = reply else { unexpected("an append", &reply) };
         return Ok(appended);
@@ -237,13 +240,13 @@ pub(crate) async fn append_sealed(
             None => {
                 let op = Op::OpenSession { target: target.clone(), create: create.clone() };
                 let (reply, home) = caller.store().find(shard, op).await?;
-                let Reply::Opened(stream, cipher) = reply else { unexpected("the opening of a session", &reply) };
+                let Reply::Opened(stream, cipher) = reply else { unexpected("an open-session request", &reply) };
                 (stream, cipher, home)
             }
         };
         let sealed = encryption::sealer(headers, cipher, &target, stream)?.map(|sealer| sealer.seal(&batch));
         let batch = sealed.transpose()?.unwrap_or_else(|| batch.clone());
-        // A sealed batch is for this incarnation and no other; a clear one is for whatever is there.
+        // An encrypted batch is bound to this incarnation. A plaintext batch may go to any incarnation.
         let incarnation = cipher.map(|_| stream);
         let to = (shard, Target { incarnation, ..target.clone() });
         let (shard, target) = if incarnation.is_some() { home.place(to) } else { to };
@@ -255,7 +258,7 @@ pub(crate) async fn append_sealed(
                 found = Some((stream, cipher, if incarnation.is_some() { home } else { there }));
             }
             Ok((reply, _)) => unexpected("an append", &reply),
-            // The incarnation it was sealed for is gone; another may have its name.
+            // The incarnation was deleted, and a new stream may have taken its name.
             Err(Failure::Rejected(Rejected::StreamNotFound(..))) if incarnation.is_some() => found = None,
             Err(failure) => return Err(failure.into()),
         }
@@ -263,8 +266,8 @@ pub(crate) async fn append_sealed(
     Err(Failure::from(Unavailable::Conflict).into())
 }
 
-/// Resolves the stream: after this the answer is 200, before any frame has come. An error comes with the body, which
-/// is still to be read.
+/// Opens an s2s append session. Once the stream is resolved the response is 200, before any frame arrives. On error,
+/// returns the unread request body too.
 async fn open_session(
     front: &Rc<Front>,
     connection: &Rc<Connection>,
@@ -292,10 +295,10 @@ async fn open_session(
     }
 }
 
-/// Finds or creates the stream of a session, and takes its key where it has a cipher.
+/// Finds or creates the stream of a session, and builds its record cipher if the stream is encrypted.
 ///
 /// # Errors
-/// As the spec says.
+/// The append errors of the S2 API.
 pub(crate) async fn resolve(
     front: &Front,
     (basin, stream): (Arc<BasinInfo>, StreamName),
@@ -306,12 +309,12 @@ pub(crate) async fn resolve(
     let (shard, target) = front.back.router.target(&basin, stream);
     let (reply, found) =
         front.back.store.by(opening.access).find(shard, Op::OpenSession { target: target.clone(), create }).await?;
-    let Reply::Opened(incarnation, cipher) = reply else { unexpected("the opening of a session", &reply) };
+    let Reply::Opened(incarnation, cipher) = reply else { unexpected("an open-session request", &reply) };
     let sealer = encryption::sealer(opening.headers, cipher, &target, incarnation)?;
     Ok((found.place((shard, Target { incarnation: Some(incarnation), ..target })), sealer))
 }
 
-/// What `s2-stream-config` sets for a stream that this request creates.
+/// Parses `s2-stream-config`, the configuration for a stream that this request creates.
 ///
 /// # Errors
 /// 400 `bad_header`.
@@ -328,10 +331,11 @@ pub(crate) fn stream_config_header(headers: &HeaderMap) -> Result<StreamConfig, 
     }
 }
 
-/// How often a batch is sealed anew because its name went to a stream with another cipher meanwhile.
+/// Maximum attempts to encrypt and append a batch. A retry is needed when the stream is recreated concurrently,
+/// possibly with another cipher.
 const CIPHER_TRIES_MAX: usize = 4;
 
-/// The configuration of a stream that an append creates.
+/// The header with the configuration of a stream that an append creates.
 static STREAM_CONFIG: HeaderName = HeaderName::from_static("s2-stream-config");
-/// How records are told in JSON.
+/// The header that selects the encoding of record data in JSON.
 pub(crate) static S2_FORMAT: HeaderName = HeaderName::from_static("s2-format");

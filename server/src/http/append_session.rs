@@ -1,12 +1,16 @@
-//! The body of an append session (s2-wire.md 2.7, 5.4): takes inputs from the request, appends them in order, and gives
-//! acks in the same order, many at a time.
+//! Append sessions: reads inputs from the request body, pipelines them to the shard, and sends acks in the response
+//! body.
 //!
-//! It is driven by whoever sends the answer: when the client takes no acks, nothing is polled, and so nothing is read.
-//! Promises: acks come strictly in input order; the first failure comes behind all earlier acks, and
-//! nothing after it is applied (the shard poisons the session); dropping it tells the shard.
+//! The response body drives the session, which provides backpressure: if the client reads no acks, the session is not
+//! polled and reads no input.
 //!
-//! On a cluster another node may come to lead the stream. What the one before refused for that has not happened, nor what came behind
-//! it: all of it is sent again, in order, and the client sees a pause.
+//! Guarantees:
+//! - Acks are sent strictly in input order.
+//! - The first failure follows all earlier acks, and no later input is applied, because the shard poisons the session.
+//! - Dropping the session notifies the shard.
+//!
+//! In a cluster, leadership may move during a session. An input that the old leader rejected for that reason was not
+//! applied, and neither was any later input. The session resends them all in order, and the client sees only a pause.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -36,18 +40,18 @@ use crate::encryption::Sealer;
 use crate::phase::Phase;
 use crate::store::{ELECTION_LOOK, ELECTION_TIME_MAX, Pending, Unsent, unexpected};
 
-/// Metered bytes of a session that are not acknowledged; beyond it reads nothing more.
+/// Maximum unacknowledged metered bytes per session. At the limit the session stops reading.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
-/// Inputs of a session that are not acknowledged; beyond it reads nothing more.
+/// Maximum unacknowledged inputs per session. At the limit the session stops reading.
 const IN_FLIGHT_MAX: usize = 4096;
-/// Places in the lane to a shard that are left to single requests, however many sessions there are.
+/// Slots in the queue to a shard that are reserved for unary requests, regardless of the number of sessions.
 const PLACES_LEFT: usize = 512;
-/// What an input costs beside its bytes while it is under way: its request, and the place for its answer.
+/// Memory of an in-flight input in addition to its bytes: the request and the slot for its reply.
 const INPUT_OVERHEAD_BYTES: usize = 512;
-/// Acks that are sent as one piece, in bytes.
+/// Size at which coalesced acks are sent as one chunk, in bytes.
 const ACKS_BYTES_MAX: usize = 32 << 10;
 
-/// A session that appends.
+/// An open append session.
 pub(crate) struct AppendSession {
     front: Rc<Front>,
     connection: Rc<Connection>,
@@ -60,49 +64,51 @@ pub(crate) struct AppendSession {
     sealer: Option<Sealer>,
     input: Input,
     wire: AppendWire,
-    /// An input that a limit makes wait. Nothing more is read meanwhile, so the client is slowed down.
+    /// An input that is delayed by a rate limit. No further input is read meanwhile, which slows the client down.
     held: Option<(Op, Inputs, InLine)>,
-    /// Inputs that go before any other: one that found the lane full, or those that a node refused which leads no more.
+    /// Inputs to resend before any new one: an input that found the shard queue full, or the inputs that a former
+    /// leader rejected.
     again: VecDeque<(Op, Inputs)>,
     election: Option<Election>,
     in_flight: VecDeque<(Pending, Inputs)>,
     in_flight_bytes: u64,
-    /// For what is under way, waits to be, or could not be acknowledged to a client that takes no acks.
+    /// Memory charge for inputs that are in flight, waiting to be sent, or unacknowledged because the client reads no
+    /// acks.
     appends: Charge,
-    /// Bytes of these.
+    /// The bytes that `appends_charge` must cover.
     appends_bytes: usize,
-    /// For what the wire has of unfinished inputs.
+    /// Memory charge for partial inputs in the decoder.
     unfinished: Charge,
     /// The error that ends the session once all earlier inputs are acknowledged.
     ending: Option<ApiError>,
-    /// The error that has ended it.
+    /// The error that ended the session.
     ended: Option<ApiError>,
     over: bool,
 }
 
-/// One input's share of what is bounded.
+/// The amounts that one input counts against the session's limits.
 struct Inputs {
     metered_bytes: u64,
     held_bytes: usize,
-    /// The request, where it may have to be sent to another node.
+    /// A copy of the request, kept in a cluster in case it must be resent to a new leader.
     copy: Option<Box<Op>>,
 }
 
-/// Nobody leads the stream, as far as this node has heard.
+/// The wait for a new leader, while this node knows of none for the stream.
 struct Election {
     until: Instant,
     next_look: Pin<Box<Sleep>>,
 }
 
-/// The request's body.
+/// The state of the request body.
 enum Input {
     Open(Inflow),
-    /// Everything was read.
+    /// No more input will be read.
     Ended,
 }
 
 impl AppendSession {
-    /// A session on an opened stream.
+    /// Creates a session on a resolved stream.
     #[must_use]
     pub(crate) fn new(
         front: &Rc<Front>,
@@ -139,18 +145,18 @@ impl AppendSession {
         }
     }
 
-    /// The error that has ended the session.
+    /// Takes the error that ended the session, if any.
     pub(crate) fn take_ended(&mut self) -> Option<ApiError> {
         self.ended.take()
     }
 
-    /// The next bytes of the body.
+    /// Polls for the next chunk of the response body.
     pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Chunk>> {
         let piece = self.poll_acks(cx);
         self.appends.settle(self.appends_bytes);
         self.unfinished.settle(self.wire.held_bytes());
         if piece.is_pending() {
-            // The log makes it wait; or the client, which has not sent the rest of an input.
+            // The session waits either for the log, or for the client to send the rest of an input.
             self.appends.is_ours();
             if self.in_flight.is_empty() {
                 self.unfinished.waits();
@@ -159,7 +165,7 @@ impl AppendSession {
             }
             return Poll::Pending;
         }
-        // Until it asks again it is the client that makes us wait.
+        // Until the next poll, the session waits for the client.
         self.appends.moved();
         piece.map(|piece| {
             piece.map(|acks| {
@@ -192,7 +198,7 @@ impl AppendSession {
         if self.over { Poll::Ready(None) } else { Poll::Pending }
     }
 
-    /// Reads and submits until something is missing: bytes, room, or a reason to go on.
+    /// Reads and submits inputs until the body has no data, a limit is reached, or the session ends.
     fn take_input(&mut self, cx: &mut Context<'_>) {
         if self.front.back.ending.phase() >= Phase::Ending && matches!(self.input, Input::Open(_)) {
             self.end_with(Failure::from(Unavailable::Draining).into());
@@ -200,7 +206,7 @@ impl AppendSession {
         if matches!(self.input, Input::Open(_))
             && let Err(error) = self.place.check()
         {
-            // What was appended before is still acknowledged.
+            // Earlier appends are still acknowledged.
             self.end_with(error);
         }
         if !self.submit_again(cx) {
@@ -210,7 +216,7 @@ impl AppendSession {
             self.admit(op, inputs, turn, cx);
         }
         while self.ending.is_none() && self.again.is_empty() && self.held.is_none() && self.has_room() {
-            // Not even one input takes these.
+            // Even a session with nothing in flight must not use the reserved slots.
             if self.front.back.store.places(self.shard) <= PLACES_LEFT {
                 return self.front.back.store.wait_for_room(cx);
             }
@@ -233,16 +239,19 @@ impl AppendSession {
                             self.end_with(error);
                         }
                     }
-                    // The client has gone, or broke off this stream: it gets what acks it may still take.
+                    // The client disconnected or reset the stream. Send the remaining acks in case it can still read
+                    // them.
                     Poll::Ready(Some(Err(_))) => self.input = Input::Ended,
                 },
             }
         }
     }
 
-    /// Whether another input may come. One always may, so that a full front goes on, if slowly, and no input stays
-    /// unfinished because others are. More only as long as the lane to the shard has more places than the session takes:
-    /// n sessions leave 1/(n + 1) of them to single requests.
+    /// Returns true if the session may submit another input.
+    ///
+    /// One input is always allowed, so that a worker at its memory limit still makes progress and partial inputs cannot
+    /// block each other. More are allowed only while the shard queue has more free slots than this session uses, so n
+    /// sessions leave 1/(n + 1) of the slots to unary requests.
     fn has_room(&self) -> bool {
         self.in_flight.is_empty()
             || (self.in_flight.len() < IN_FLIGHT_MAX
@@ -278,7 +287,7 @@ impl AppendSession {
         self.admit(op, inputs, InLine::default(), cx);
     }
 
-    /// Submits an input as soon as the limits of token, basin and stream permit.
+    /// Submits an input as soon as the rate limits of token, basin and stream allow.
     fn admit(&mut self, op: Op, inputs: Inputs, mut turn: InLine, cx: &mut Context<'_>) {
         match turn.poll_admitted(&self.front.limits, &self.subject, inputs.metered_bytes, cx) {
             Poll::Ready(Ok(())) => self.submit(op, inputs, cx),
@@ -287,7 +296,7 @@ impl AppendSession {
         }
     }
 
-    /// Sends what goes before any other input; false when some of it has to wait.
+    /// Submits the inputs in the resend queue. Returns false if some must still wait.
     fn submit_again(&mut self, cx: &mut Context<'_>) -> bool {
         if let Some(election) = self.election.as_mut().filter(|_| !self.again.is_empty())
             && election.next_look.as_mut().poll(cx).is_pending()
@@ -306,7 +315,7 @@ impl AppendSession {
 
     fn submit(&mut self, mut op: Op, mut inputs: Inputs, cx: &Context<'_>) {
         if self.front.back.store.has_peers() {
-            // Another session than the one that it was made for, where the node before leads no more.
+            // The session ID changes after a leader change, so set the current one.
             if let Op::Append(append) = &mut op {
                 append.session = Some(self.id);
             }
@@ -325,7 +334,7 @@ impl AppendSession {
         }
     }
 
-    /// All acks that are ready, as frames.
+    /// Encodes all acks that are ready.
     fn take_acks(&mut self, cx: &mut Context<'_>) -> BytesMut {
         let mut acks = BytesMut::new();
         let reconnect_advised = self.front.back.ending.phase() > Phase::Serving;
@@ -343,7 +352,7 @@ impl AppendSession {
                 break;
             }
             if matches!(reply, Reply::OtherCipher(..)) {
-                // The stream was made anew since the session was opened. The batch was not appended.
+                // The stream was recreated after the session opened. The batch was not appended.
                 self.fail(Unavailable::Conflict.into());
                 break;
             }
@@ -360,15 +369,17 @@ impl AppendSession {
         acks
     }
 
-    /// Whether the first input that is not acknowledged was refused since another node leads, or did for a moment: the session is poisoned by
-    /// that as well, and whoever leads again refuses what comes in it. Had an earlier input failed it would have been heard of first.
+    /// Returns true if the first unacknowledged input was rejected because leadership moved, even briefly.
+    ///
+    /// A leadership change also poisons the session, so a node that regains leadership rejects its inputs with
+    /// `SessionPoisoned`. A poisoning by an earlier input is ruled out, because that failure would have arrived first.
     fn is_for_another_leader(&self, reply: &Reply) -> bool {
         let Reply::Failed(Failure::Unavailable(why)) = reply else { return false };
         self.front.back.store.has_peers() && matches!(why, Unavailable::NotLeading | Unavailable::SessionPoisoned)
     }
 
-    /// The first input that is not acknowledged was refused by a node that does not lead, and so is whatever was sent after it: all of them are to
-    /// be sent again, as another session. False when nobody has led for too long.
+    /// Queues all in-flight inputs for resending under a new session ID, after a non-leader rejected the first and
+    /// therefore all of them. Returns false if there has been no leader for too long.
     fn begin_anew(&mut self, cx: &mut Context<'_>) -> bool {
         let now = Instant::now();
         let until = self.election.as_ref().map_or(now + ELECTION_TIME_MAX, |election| election.until);
@@ -376,13 +387,13 @@ impl AppendSession {
             return false;
         }
         let mut next_look = Box::pin(tokio::time::sleep(ELECTION_LOOK));
-        // It wakes this session, whether it is polled again before or not.
+        // Poll once to register the waker, in case the session is not polled again before the timer fires.
         let _ = next_look.as_mut().poll(cx);
         self.election = Some(Election { until, next_look });
         self.front.back.store.end_session(self.shard, self.id);
         self.id = self.front.back.store.new_session();
         let refused = self.in_flight.drain(..).map(|(_, mut inputs)| {
-            let op = inputs.copy.take().expect("there are peers");
+            let op = inputs.copy.take().expect("inputs are copied in a cluster");
             (*op, inputs)
         });
         self.again = refused.chain(std::mem::take(&mut self.again)).collect();
@@ -390,7 +401,7 @@ impl AppendSession {
         true
     }
 
-    /// An input failed. Whatever was sent after it is poisoned; nobody hears of it.
+    /// Ends the session after a failed input. Later inputs are poisoned and get no ack.
     fn fail(&mut self, failure: Failure) {
         self.held = None;
         self.in_flight.clear();
@@ -401,7 +412,8 @@ impl AppendSession {
         self.end_with(failure.into());
     }
 
-    /// Takes nothing more from the client; the first error counts. An input that waits for a limit was not admitted.
+    /// Stops reading input and records `error`, unless an earlier error is recorded. An input that waits for a rate
+    /// limit is dropped.
     fn end_with(&mut self, error: ApiError) {
         if let Some((_, inputs, _)) = self.held.take() {
             self.appends_bytes -= inputs.held_bytes;

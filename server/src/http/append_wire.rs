@@ -1,4 +1,4 @@
-//! What an append session looks like on the wire: s2s frames or gRPC messages.
+//! Wire formats of an append session: s2s frames or gRPC messages.
 
 use api::grpc::append::{self, AppendInput};
 use api::grpc::frame::MessageDecoder;
@@ -10,13 +10,13 @@ use model::Batch;
 
 use api::compression::Compressor;
 
-/// The ack of a durable append.
+/// Returns the ack of a durable append.
 #[must_use]
 pub(crate) const fn ack(appended: &Appended) -> AppendAck {
     AppendAck { start: appended.start, end: appended.end, tail: appended.tail }
 }
 
-/// The wire of a session.
+/// The codec of an append session.
 pub(crate) enum AppendWire {
     /// s2s frames.
     S2s(FrameDecoder),
@@ -24,32 +24,32 @@ pub(crate) enum AppendWire {
     Grpc(Box<GrpcInputs>),
 }
 
-/// Inputs of `AppendSession`: the first was decoded to know the stream.
+/// Decoder for the inputs of a gRPC `AppendSession`. The first input was already decoded to find the stream.
 pub(crate) struct GrpcInputs {
     decoder: MessageDecoder,
-    /// As the first input names it.
+    /// The stream name in the first input.
     stream: String,
     first: Option<(usize, Batch, AppendConditions)>,
 }
 
-/// One input: its bytes as they came, its records, and what must hold.
+/// A decoded input: its encoded size in bytes, its records and its conditions.
 pub(crate) type Input = (usize, Batch, AppendConditions);
 
 impl AppendWire {
-    /// s2s, from the start of the body.
+    /// Creates an s2s codec at the start of the body.
     #[must_use]
     pub(crate) fn s2s() -> Self {
         Self::S2s(FrameDecoder::new())
     }
 
-    /// gRPC, behind the `first` input, which had `bytes`.
+    /// Creates a gRPC codec that continues after the `first` input, whose encoded size is `bytes`.
     #[must_use]
     pub(crate) fn grpc(decoder: MessageDecoder, (bytes, first): (usize, AppendInput)) -> Self {
         let AppendInput { stream, batch, conditions } = first;
         Self::Grpc(Box::new(GrpcInputs { decoder, stream, first: Some((bytes, batch, conditions)) }))
     }
 
-    /// Takes the next chunk of the body.
+    /// Buffers the next chunk of the request body.
     pub(crate) fn push(&mut self, chunk: Bytes) {
         match self {
             Self::S2s(decoder) => decoder.push(chunk),
@@ -57,10 +57,10 @@ impl AppendWire {
         }
     }
 
-    /// The next input; `None` when more bytes are needed.
+    /// Decodes the next input. Returns `None` if more bytes are needed.
     ///
     /// # Errors
-    /// 400 or 422; nothing more can be decoded.
+    /// 400 or 422. Decoding cannot continue afterwards.
     pub(crate) fn next_input(&mut self) -> Result<Option<Input>, ApiError> {
         match self {
             Self::S2s(decoder) => match decoder.next_frame()? {
@@ -76,7 +76,7 @@ impl AppendWire {
         }
     }
 
-    /// Bytes that it keeps of inputs that are not whole yet.
+    /// Returns the number of bytes buffered for partial inputs.
     #[must_use]
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
@@ -85,10 +85,10 @@ impl AppendWire {
         }
     }
 
-    /// To be asked at the end of the body.
+    /// Checks that the body ended at a frame boundary.
     ///
     /// # Errors
-    /// 400 `bad_frame` when it ends inside a frame.
+    /// 400 `bad_frame` if the body ended inside a frame.
     pub(crate) fn finish(&self) -> Result<(), ApiError> {
         match self {
             Self::S2s(decoder) => decoder.finish(),
@@ -96,7 +96,7 @@ impl AppendWire {
         }
     }
 
-    /// Adds an ack to what is sent.
+    /// Encodes an ack into `out`.
     pub(crate) fn put_ack(&self, out: &mut BytesMut, ack: &AppendAck, reconnect_advised: bool) {
         match self {
             Self::S2s(_) => {
@@ -104,7 +104,7 @@ impl AppendWire {
                 out.extend_from_slice(&s2s::frame_header(ack.len(), Flags { reconnect_advised, ..Flags::default() }));
                 out.extend_from_slice(&ack);
             }
-            // A connection that is wound up says so by itself (GOAWAY); acks are too small to be compressed.
+            // gRPC signals a shutdown with GOAWAY instead of a flag. Acks are too small to compress.
             Self::Grpc(_) => {
                 let ack = append::append_response(ack).framed(&mut Compressor::new(Compression::None));
                 out.extend_from_slice(&ack);
@@ -112,7 +112,7 @@ impl AppendWire {
         }
     }
 
-    /// Adds the error that ends the session to what is sent, if it is sent there; gRPC says it in trailers.
+    /// Encodes the error that ends the session into `out`. Does nothing for gRPC, which sends the error in trailers.
     pub(crate) fn put_end(&self, out: &mut BytesMut, error: &ApiError) {
         match self {
             Self::S2s(_) => out.extend_from_slice(&s2s::terminal(error)),
@@ -132,7 +132,7 @@ impl GrpcInputs {
         if !stream.is_empty() && stream != self.stream {
             return Err(ApiError::new(
                 Code::Invalid,
-                "stream must be the one of the session's first message, or empty",
+                "stream must be empty or equal to the stream in the session's first message",
             ));
         }
         Ok(Some((bytes, batch, conditions)))

@@ -1,10 +1,13 @@
-//! hyper answers a request head that it cannot read by itself, with a status and no body. `WatchedIo` says these answers
-//! instead, so that whoever reads one is told what is wrong.
+//! Descriptive responses to malformed HTTP/1.1 request heads.
+//!
+//! hyper rejects a head that it cannot parse with a status and no body. `MonitoredSocket` substitutes these responses,
+//! so that the client learns the cause.
 
-/// What is sent in place of `written`, when that is an answer of hyper's own. Ours are never empty with such a status.
+/// Returns the replacement for `written` if hyper generated that response. Millrace's own responses with these statuses
+/// always have a body.
 #[must_use]
 pub(super) fn explained(written: &[u8]) -> Option<&'static [u8]> {
-    // Looked at on every write: one byte tells nearly all of them.
+    // This runs on every write, and one byte rules out nearly all of them.
     if written.get(STATUS_AT) != Some(&b'4') || !written.starts_with(b"HTTP/1.1 4") {
         return None;
     }
@@ -24,7 +27,7 @@ const EMPTY: &[u8] = b"\r\ncontent-length: 0\r\n";
 const NOT_HTTP: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\nconnection: close\r\n\
     content-length: 74\r\n\r\n{\"code\":\"bad_header\",\"message\":\"the request's head is not valid HTTP/1.1\"}";
 const TARGET_TOO_LONG: &[u8] = b"HTTP/1.1 414 URI Too Long\r\ncontent-type: application/json\r\nconnection: close\r\n\
-    content-length: 92\r\n\r\n{\"code\":\"bad_path\",\"message\":\"the request's target is too long: it has at most 65534 bytes\"}";
+    content-length: 88\r\n\r\n{\"code\":\"bad_path\",\"message\":\"the request target is too long: the limit is 65534 bytes\"}";
 const HEAD_TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-type: application/json\r\n\
     connection: close\r\ncontent-length: 116\r\n\r\n\
     {\"code\":\"bad_header\",\"message\":\"the request's head is too large: send fewer headers (at most 100), or shorter ones\"}";

@@ -1,6 +1,6 @@
 //! The rate limit for catch-up reads (`--catch-up-rate`). It applies only while append latency suffers (ADR 0041).
 //!
-//! Every session reaches the tail all the same, and none is silent for so long that its client gives up.
+//! Every session still reaches the tail eventually, and no session pauses long enough for its client to time out.
 
 use std::cell::Cell;
 use std::num::NonZeroU64;
@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What the sessions of one front share.
+/// The rate limiter that the sessions of one worker share.
 pub(crate) struct CatchUpRate {
     bytes_per_second: NonZeroU64,
-    /// All that they have got is paid for then.
+    /// The time at which the bytes delivered so far are within the rate.
     paid_at: Cell<Instant>,
 }
 
-/// A session that has not been at the tail yet.
+/// The limiter state of a session that has not reached the tail yet.
 pub(super) struct CatchUp {
     rate: Rc<CatchUpRate>,
     begun: Progress,
 }
 
-/// Where a session is, and where its stream.
+/// The position of a session and the tail of its stream.
 #[derive(Clone, Copy)]
 pub(super) struct Progress {
     pub(super) next_seq_num: u64,
@@ -30,7 +30,7 @@ pub(super) struct Progress {
 }
 
 impl CatchUpRate {
-    /// None for 0, which is no limit.
+    /// Creates a limiter. Returns `None` for 0, which means unlimited.
     #[must_use]
     pub(crate) fn new(bytes_per_second: u64) -> Option<Rc<Self>> {
         let bytes_per_second = NonZeroU64::new(bytes_per_second)?;
@@ -43,11 +43,13 @@ impl CatchUp {
         Self { rate, begun }
     }
 
-    /// It has got so many bytes: when it may ask for more. At once while it has read less than twice of what was appended since it began.
+    /// Records a read of `bytes` and returns the time at which the session may read again.
+    ///
+    /// A session is not delayed while it has read fewer than twice as many records as were appended since it started.
     pub(super) fn got(&self, now: Instant, bytes: usize, at: Progress) -> Instant {
         let read = at.next_seq_num.saturating_sub(self.begun.next_seq_num);
         if read / 2 < at.tail_seq_num.saturating_sub(self.begun.tail_seq_num) {
-            // Others do not pay for it: nothing might be left for them.
+            // Do not charge the shared limiter either, or this session could starve the others.
             return now;
         }
         let CatchUpRate { bytes_per_second, paid_at } = &*self.rate;
@@ -58,7 +60,8 @@ impl CatchUp {
     }
 }
 
-/// Clients give up after 20 s of silence. With more sessions than get a batch in this time, the rate is exceeded.
+/// Maximum pause. Clients time out after 20 s without data. If more sessions wait than can get a batch in this time,
+/// the rate is exceeded.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -74,7 +77,7 @@ mod tests {
             (session.got(now, bytes, Progress { next_seq_num, tail_seq_num }) - now).as_millis()
         };
         assert_eq!([pause_ms(500, 10, 100), pause_ms(200, 10, 100), pause_ms(100, 10, 105)], [0, 500, 700]);
-        assert_eq!(pause_ms(1 << 20, 10, 106), 0, "the tail runs away from it");
+        assert_eq!(pause_ms(1 << 20, 10, 106), 0, "the tail advances too fast for throttling");
         assert_eq!([pause_ms(1 << 20, 10, 100), pause_ms(1, 10, 100)], [800, 10_000]);
     }
 }

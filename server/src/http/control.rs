@@ -1,4 +1,4 @@
-//! Basins and streams as resources: list, create, ensure, reconfigure, delete (s2-wire.md 1.2-1.8).
+//! REST handlers for basins and streams: list, create, ensure, reconfigure and delete.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::access::Access;
 use crate::resource::{Caller, request_token};
 use crate::route::decode_segment;
 
-/// A control-plane request, its body read whole.
+/// A control-plane request with its complete body.
 pub(crate) struct Request<'a> {
-    /// The front it came to.
+    /// The worker that received the request.
     pub(crate) front: &'a Rc<Front>,
-    /// Its head.
+    /// The request head.
     pub(crate) parts: &'a Parts,
-    /// Its body.
+    /// The request body.
     pub(crate) body: Bytes,
-    /// What the caller may do.
+    /// The client's permissions.
     pub(crate) access: Access,
 }
 
@@ -51,10 +51,10 @@ impl Request<'_> {
         negotiate::optional_json(header(self.headers(), http::header::CONTENT_TYPE), &self.body)
     }
 
-    /// `/basins`
+    /// Handles `/basins`.
     ///
     /// # Errors
-    /// As the spec says; so do all others here.
+    /// This and the following handlers return the errors that the S2 API defines.
     pub(crate) async fn basins(&self) -> Result<Answer, ApiError> {
         if self.parts.method == Method::GET {
             let (basins, has_more) = self.caller().list_basins(ListQuery::parse_basins(self.query())?);
@@ -67,7 +67,7 @@ impl Request<'_> {
         Ok(provisioned(StatusCode::CREATED, provision, json::basin_info(&self.shown_basin(&basin))))
     }
 
-    /// `/basins/{basin}`
+    /// Handles `/basins/{basin}`.
     pub(crate) async fn basin(&self, segment: &str) -> Result<Answer, ApiError> {
         let name = basin_name(segment)?;
         match self.parts.method {
@@ -92,7 +92,7 @@ impl Request<'_> {
         }
     }
 
-    /// `/streams`
+    /// Handles `/streams`.
     pub(crate) async fn streams(&self, basin: &BasinInfo) -> Result<Answer, ApiError> {
         if self.parts.method == Method::GET {
             let page = ListQuery::parse_streams(self.query())?;
@@ -106,7 +106,7 @@ impl Request<'_> {
         Ok(provisioned(StatusCode::CREATED, provision, json::stream_info(&stream)))
     }
 
-    /// `/streams/{stream}`
+    /// Handles `/streams/{stream}`.
     pub(crate) async fn stream(&self, basin: &BasinInfo, name: StreamName) -> Result<Answer, ApiError> {
         match self.parts.method {
             Method::GET => Ok(stream_config(&*self.caller().stream_config(basin, name).await?)),
@@ -126,7 +126,7 @@ impl Request<'_> {
         }
     }
 
-    /// `/metrics` of the account, a basin or a stream.
+    /// Handles `/metrics` of the account, a basin or a stream.
     pub(crate) async fn usage(&self, basin: Option<BasinName>, stream: Option<StreamName>) -> Result<Answer, ApiError> {
         let metrics = match (basin, stream) {
             (None, _) => usage::account(self.caller(), self.query()).await?,
@@ -136,12 +136,12 @@ impl Request<'_> {
         Ok(answer::json(StatusCode::OK, api::usage::response(&metrics)))
     }
 
-    /// `/locations`
+    /// Handles `/locations`.
     pub(crate) fn locations(&self) -> Answer {
         answer::json(StatusCode::OK, json::location_list(&[self.shown_location()]))
     }
 
-    /// `/locations/default`: the one that there is, which is all that it can be set to.
+    /// Handles `/locations/default`. The server has one location, and PUT accepts only that one.
     pub(crate) fn default_location(&self) -> Result<Answer, ApiError> {
         if self.parts.method == Method::PUT {
             self.caller().check_location(Some(&json::parse_location(self.required_json()?)?))?;
@@ -164,7 +164,7 @@ impl Request<'_> {
     }
 }
 
-/// A basin's name from a path.
+/// Parses a basin name from a path segment.
 ///
 /// # Errors
 /// 400 `bad_path`.
@@ -172,7 +172,7 @@ pub(crate) fn basin_name(segment: &str) -> Result<BasinName, ApiError> {
     BasinName::try_from(&*decode_segment(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0))
 }
 
-/// A stream's name from a path.
+/// Parses a stream name from a path segment.
 ///
 /// # Errors
 /// 400 `bad_path`.

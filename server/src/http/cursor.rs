@@ -1,5 +1,7 @@
-//! Where a reading session is: fetches ahead while there is more, follows at the tail, and knows when it is over
-//! (s2-wire.md 4.5, 4.6). It yields steps; how they look on the wire is the body's business.
+//! The cursor of a read session. It prefetches while the session is behind, follows the stream at the tail, and detects
+//! the end of the read.
+//!
+//! The cursor yields protocol-independent steps, which the response body encodes.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -19,48 +21,48 @@ use crate::access::Access;
 use crate::store::leader_wait::LeaderWait;
 use crate::store::{ELECTION_LOOK, Pending, Store, Unsent, unexpected};
 
-/// Batches in one answer of a shard.
+/// Maximum batches in one read reply from a shard.
 pub(crate) const READ_BATCHES: usize = 4;
-/// What is set aside for one answer that may hold that many batches, in bytes.
+/// Memory reserved for a reply of [`READ_BATCHES`] batches, in bytes.
 pub(crate) const READ_BYTES_MAX: usize = READ_BATCHES * BATCH_BYTES_MAX;
-/// What is set aside for one batch, in bytes.
+/// Memory reserved for one batch, in bytes.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Between two heartbeats of an idle session: well below the 20 s after which clients give up, and with
-/// [`HEARTBEAT_GAP_US_MIN`] below the 15 s that are promised.
+/// Heartbeat period of an idle session. It is well below the 20 s client timeout. Together with
+/// [`HEARTBEAT_GAP_US_MIN`] it stays below the 15 s that the API guarantees.
 const HEARTBEAT_PERIOD_US: u64 = 13_500_000;
-/// A heartbeat comes no sooner than this after something else.
+/// Minimum time between any message and the next heartbeat.
 const HEARTBEAT_GAP_US_MIN: u64 = 500_000;
-/// Moments within a period at which heartbeats are sent. All sessions of a connection share one moment, so that their
-/// heartbeats leave in one write; connections are spread over all, so that a moment is not a burst.
+/// Number of heartbeat slots per period. All sessions of a connection share one slot, so that their heartbeats go out
+/// in one write. Connections are spread over the slots to avoid bursts.
 const HEARTBEAT_SLOTS: u64 = 54;
 
-/// How long a read may wait at the tail.
+/// The time that a read may wait at the tail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Not at all: the tail ends it.
+    /// The read ends at the tail.
     Never,
-    /// This long after it reached the tail or delivered its last batch.
+    /// The read waits this long after it reached the tail or delivered its last batch.
     For(Duration),
-    /// For ever.
+    /// The read waits indefinitely.
     Forever,
 }
 
-/// What comes next.
+/// The next output of a cursor.
 pub(crate) enum Step {
-    /// Records, and what they are charged under; with the tail when they were followed, or reach it.
+    /// Records and their memory charge. Includes the tail if the records came from following or reach the tail.
     Batch(ReadBatch, Option<Position>, Charge),
-    /// Nothing new: the session is at this tail and alive.
+    /// No new records. The session is alive and at this tail.
     Heartbeat(Position),
-    /// Nothing will follow.
+    /// The read is complete.
     End,
-    /// Nothing will follow, because of this.
+    /// The read ended with this failure.
     Failed(Failure),
 }
 
-/// A read that goes on.
+/// The state of a streaming read.
 pub(crate) struct Cursor {
     store: Store,
-    /// In whose name.
+    /// The client's permissions.
     access: Access,
     party: Rc<Party>,
     shard: ShardId,
@@ -68,47 +70,47 @@ pub(crate) struct Cursor {
     limits: ReadLimits,
     wait: Wait,
     state: State,
-    /// Where to go on; behind everything in `ready`.
+    /// The next sequence number to fetch, after all records in `ready`.
     next_seq_num: u64,
     tail: Position,
     ready: VecDeque<(ReadBatch, Option<Position>)>,
-    /// For what is in `ready`.
+    /// Memory charge for the batches in `ready`.
     held: Charge,
-    /// Where it waits for memory.
+    /// The cursor's entry in the memory wait queue.
     turn: Turn,
     heartbeat_due: bool,
     /// Fires at or before the next heartbeat or the end of the wait.
     timer: Pin<Box<Sleep>>,
     heartbeat_at: Instant,
     wait_until: Option<Instant>,
-    /// Where in the period heartbeats are sent.
+    /// Offset of this session's heartbeats within the period.
     heartbeat_phase_us: u64,
     leader_wait: LeaderWait,
-    /// Where there is a limit, until the tail is reached.
+    /// Catch-up rate limit, if configured. Cleared at the tail.
     catch_up: Option<CatchUp>,
 }
 
 enum State {
-    /// The next chunk is to be asked for once there is memory for it.
+    /// Waiting for memory before the next fetch.
     Catching,
-    /// The next chunk is on its way, and has its place in memory.
+    /// A fetch is in flight, with its memory reserved.
     Fetching(Pending, Charge),
-    /// The lane was full.
+    /// The queue to the shard was full.
     Refused,
-    /// Nobody leads, another node does by now, or it is not its turn: it goes on at this time.
+    /// Waiting until this timer fires, because of a leader change or the catch-up rate limit.
     Paused(Pin<Box<Sleep>>),
-    /// At the tail. It is followed once the client has taken what there is: an answer that it does not ask for would wait
-    /// here, and nobody would count it.
+    /// At the tail. Following starts only after the client has consumed all pending data. Otherwise a reply could sit
+    /// here without being charged to the memory budget.
     AtTail,
-    /// The tail is followed.
+    /// A follow request is waiting for new records.
     Following(Pending),
-    /// The access token has ended, or may have.
+    /// The access token was revoked or has expired, or may have been revoked.
     Unwelcome(Failure),
     Over,
 }
 
 impl Cursor {
-    /// Goes on behind the first answer. `target` carries the incarnation.
+    /// Creates a cursor that continues after the first reply. `target` includes the stream's incarnation.
     #[must_use]
     pub(crate) fn new(
         (store, access): (&Store, &Access),
@@ -147,31 +149,32 @@ impl Cursor {
         cursor
     }
 
-    /// Sends a heartbeat at the next chance, if the session is at the tail.
+    /// Schedules an immediate heartbeat if the session is at the tail.
     pub(crate) fn heartbeat_now(&mut self) {
         self.heartbeat_due |= matches!(self.state, State::AtTail | State::Following(_));
     }
 
-    /// On whose behalf it reads.
+    /// Returns the budget client that the cursor's memory is charged to.
     pub(crate) const fn party(&self) -> &Rc<Party> {
         &self.party
     }
 
-    /// For what it has ready.
+    /// Returns the memory charge for the buffered batches.
     pub(crate) const fn held(&mut self) -> &mut Charge {
         &mut self.held
     }
 
-    /// The tail, if everything before it was read.
+    /// Returns the tail if all records before it have been read.
     pub(crate) fn reached_tail(&self) -> Option<Position> {
         self.at_tail().then_some(self.tail)
     }
 
-    /// The next step. While the client has something to take, nothing is followed: then it has to be asked again.
+    /// Polls for the next step. The cursor does not follow the tail until `has_taken_all` is true, so the caller must
+    /// poll again once the client has consumed its data.
     pub(crate) fn poll_step(&mut self, has_taken_all: bool, cx: &mut Context<'_>) -> Poll<Step> {
         loop {
             if let Some((batch, tail)) = self.ready.pop_front() {
-                // The last one takes whatever is left.
+                // The last batch takes the remainder of the charge.
                 let bytes = if self.ready.is_empty() { self.held.bytes() } else { batch_bytes(&batch) };
                 return Poll::Ready(Step::Batch(batch, tail, self.held.split(bytes)));
             }
@@ -188,7 +191,7 @@ impl Cursor {
                     return Poll::Ready(Step::Failed(why));
                 }
                 State::Catching => {
-                    // One batch is enough to go on when there is not more.
+                    // Under memory pressure, one batch is enough to make progress.
                     let Poll::Ready(charge) = self.turn.poll(&self.party, Purpose::Sessions, BATCH_BYTES_MAX, cx)
                     else {
                         return Poll::Pending;
@@ -247,11 +250,11 @@ impl Cursor {
         }
     }
 
-    /// Ready when a heartbeat became due or the wait is over.
+    /// Returns ready when a heartbeat is due or the wait at the tail has expired.
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let due = self.wait_until.map_or(self.heartbeat_at, |until| until.min(self.heartbeat_at));
-            // A timer that is early is left alone: it is moved on when it fires, not at every batch.
+            // Leave an early timer alone. It is reset when it fires, not for every batch.
             if self.timer.deadline() > due {
                 self.timer.as_mut().reset(due);
             }
@@ -276,7 +279,7 @@ impl Cursor {
         if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeading)))
             && self.leader_wait.should_retry(Instant::now(), is_follow)
         {
-            // Whoever leads next has all that was read.
+            // Retry at the same position: the next leader has all records that were read.
             self.state = State::Paused(Box::pin(tokio::time::sleep(ELECTION_LOOK)));
             return None;
         }
@@ -290,14 +293,17 @@ impl Cursor {
         None
     }
 
-    /// Takes in an answer and asks for the next: that is the prefetch. What was followed has no memory set aside; when there
-    /// is none it is dropped, and read again from the log in its turn: slow readers keep a position, not bytes.
+    /// Buffers a reply and prefetches the next one.
+    ///
+    /// A follow reply has no reserved memory. If none is available, the reply is dropped and its records are read again
+    /// from the log later. Slow readers thus hold a position, not data.
     fn absorb(&mut self, mut reply: ReadReply, charge: Option<Charge>) {
         let is_live = charge.is_none();
         self.target.incarnation = Some(reply.stream);
         let mut bytes = reply_bytes(&reply);
         let charge = charge.map(|mut charge| {
-            // It may pin more than was set aside for it. When there is no room for that, a copy of what is wanted takes less.
+            // The reply may pin more than was reserved. If the budget cannot cover that, copy the records out of the
+            // larger buffers.
             if bytes > charge.bytes() && !charge.grow_spare(bytes - charge.bytes()) {
                 unpin(&mut reply);
                 bytes = reply_bytes(&reply);
@@ -316,7 +322,7 @@ impl Cursor {
         reply.batches.iter().for_each(|batch| self.limits.spend(batch));
         let turn = self.take_turn(&reply);
         let delivers = !reply.batches.is_empty();
-        // The batch of a catch-up that reaches the tail says so: a client that catches up waits for that.
+        // The batch that reaches the tail carries the tail, because a client that is catching up waits for it.
         let (live_tail, last_tail) = (is_live.then_some(reply.tail), self.at_tail().then_some(reply.tail));
         self.ready.extend(reply.batches.into_iter().map(|batch| (batch, live_tail)));
         if let Some((_, tail)) = self.ready.back_mut().filter(|_| delivers) {
@@ -332,7 +338,7 @@ impl Cursor {
                 return;
             }
             let now = Instant::now();
-            // The batch has told the tail: a heartbeat right behind it would tell it again.
+            // The batch already carries the tail, so an immediate heartbeat would be redundant.
             self.heartbeat_due = !is_live && !delivers;
             self.set_heartbeat(now);
             if !is_live && delivers {
@@ -348,7 +354,7 @@ impl Cursor {
         }
     }
 
-    /// When it may ask for what follows this answer, unless that is at once.
+    /// Charges a reply to the catch-up rate limit. Returns the time of the next fetch, or `None` if it may start now.
     fn take_turn(&mut self, reply: &ReadReply) -> Option<Instant> {
         if self.at_tail() {
             self.catch_up = None;
@@ -372,10 +378,10 @@ impl Cursor {
             now + Duration::from_micros(heartbeat_after_us(self.store.now_us(), self.heartbeat_phase_us));
     }
 
-    /// Asks for what comes next, if the lane has room.
+    /// Selects the next state, and starts a prefetch if memory and the shard queue allow.
     fn go_on(&mut self) {
         if self.paced().is_some() {
-            // One batch at a time.
+            // While throttled, fetch one batch at a time.
             self.state = State::Catching;
         } else if !self.at_tail() {
             match self.party.charge_spare(Purpose::Sessions, READ_BYTES_MAX) {
@@ -407,24 +413,24 @@ impl Cursor {
     }
 }
 
-/// How long a reader waits for a leader.
+/// Maximum time that a reader waits for a leader.
 const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
 
 const fn progress(reply: &ReadReply) -> Progress {
     Progress { next_seq_num: reply.next_seq_num, tail_seq_num: reply.tail.seq_num }
 }
 
-/// What a batch weighs in memory.
+/// Returns the size of a batch's records, in bytes.
 fn batch_bytes(batch: &ReadBatch) -> usize {
     batch.runs.iter().map(Bytes::len).sum()
 }
 
-/// What an answer weighs in memory: what it pins.
+/// Returns the memory that a reply pins, in bytes.
 pub(crate) fn reply_bytes(reply: &ReadReply) -> usize {
     reply.pinned_bytes.max(reply.batches.iter().map(batch_bytes).sum())
 }
 
-/// Keeps only the records themselves, and not what they came in.
+/// Copies the records out of their shared buffers, so that those buffers can be freed.
 fn unpin(reply: &mut ReadReply) {
     reply.batches.iter_mut().flat_map(|batch| &mut batch.runs).for_each(|run| *run = Bytes::copy_from_slice(run));
     reply.pinned_bytes = 0;

@@ -1,50 +1,53 @@
-//! Follows the frames of an HTTP/2 connection by their heads, as its bytes go by and without a copy: what the client's
-//! control frames cost against the work that explains them, and what came that somebody has to read. Decides only;
-//! `WatchedIo` feeds it and cuts.
+//! HTTP/2 flood protection, for example against rapid reset and PING floods.
 //!
-//! Promises: the same bytes give the same sums, however they are cut into pieces; one step per frame and piece.
+//! The meter parses frame headers in both directions without copying. Control frames from the client spend credit,
+//! which is earned over time and by responses. The meter also reports how much request data arrived. It performs no
+//! I/O: `MonitoredSocket` feeds it and closes the connection.
+//!
+//! The results do not depend on how the bytes are split into chunks. The work is constant per frame and chunk.
 
-/// Both directions of a connection.
+/// Tracks the frames of one connection in both directions.
 #[derive(Debug)]
 pub(crate) struct FrameMeter {
     came: Follower,
     went: Follower,
-    /// What control frames may still cost.
+    /// Remaining credit for control frames.
     credit: u32,
-    /// The second up to which credit was given.
+    /// The second up to which time-based credit has been granted.
     credited_at: u32,
-    /// Whether a header block has begun and not ended.
+    /// True while a header block is incomplete.
     in_block: bool,
 }
 
-/// What came in one piece.
+/// Counts of the frames in one received chunk.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Came {
-    /// Frames whose head is complete.
+    /// Frames whose header is complete.
     pub(crate) frames: u32,
-    /// Among them, those with data.
+    /// Non-empty DATA frames.
     pub(crate) data_frames: u32,
-    /// Bytes of data, with their padding.
+    /// Bytes of DATA payload, including padding.
     pub(crate) data_bytes: u32,
     /// Bytes of header blocks.
     pub(crate) head_bytes: u32,
 }
 
-/// The connection sends more control frames than what it asks for and gets explains.
+/// The client sent more control frames than its requests and responses justify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Flood;
 
 impl FrameMeter {
-    /// A connection of which the preface has come, and nothing has gone. `now` is in seconds.
+    /// Creates a meter for a connection whose preface has been received and on which nothing has been sent. `now` is in
+    /// seconds.
     #[must_use]
     pub(crate) const fn new(now: u32) -> Self {
         Self { came: Follower::new(), went: Follower::new(), credit: CREDIT_MAX, credited_at: now, in_block: false }
     }
 
-    /// The client has sent `bytes`; it has `open` requests.
+    /// Processes `bytes` from a client that has `open` open requests.
     ///
     /// # Errors
-    /// When it has sent too many control frames: nothing of these bytes should be looked at.
+    /// Fails if the client has run out of credit. The caller must not process these bytes.
     pub(crate) fn came(&mut self, bytes: &[u8], now: u32, open: u32) -> Result<Came, Flood> {
         let mut came = Came::default();
         let mut cost = 0_u32;
@@ -69,7 +72,7 @@ impl FrameMeter {
         Ok(came)
     }
 
-    /// The server has sent `bytes`.
+    /// Processes `bytes` that the server has sent.
     pub(crate) fn went(&mut self, bytes: &[u8]) {
         let (mut earned, mut cost) = (0_u32, 0_u32);
         self.went.follow(bytes, |part| match part {
@@ -77,14 +80,14 @@ impl FrameMeter {
                 earned = earned.saturating_add(DATA_EARNS + len / BYTES_PER_CREDIT)
             }
             Part::Head(Head { kind: HEADERS, .. }) => earned = earned.saturating_add(ANSWER_EARNS),
-            // What the client did to a stream that is no more: it takes what its next control frames could have used.
+            // The server resets a stream after a client error, so the reset reduces the client's credit.
             Part::Head(Head { kind: RST_STREAM, .. }) => cost = cost.saturating_add(RESET_COSTS),
             Part::Head(_) | Part::Payload(..) => {}
         });
         self.credit = self.credit.saturating_add(earned).min(CREDIT_MAX).saturating_sub(cost);
     }
 
-    /// Whether the head of a request has begun and not ended.
+    /// Returns true while the header block of a request is incomplete.
     #[must_use]
     pub(crate) const fn in_block(&self) -> bool {
         self.in_block
@@ -104,39 +107,39 @@ impl FrameMeter {
     }
 }
 
-/// What a frame of the client takes of its credit: about a microsecond of work each.
+/// Returns the credit that a client frame costs. One unit is about a microsecond of work.
 const fn cost_of(head: Head, open: u32) -> u32 {
     match head.kind {
         DATA if head.len >= CRUMB_BYTES || head.flags & END_STREAM != 0 => 0,
         DATA if head.len > 0 => CRUMB_COSTS,
         DATA => EMPTY_COSTS,
-        // A request is worth its own work, and is bounded by the streams that are advertised.
+        // A request justifies its own work, and the advertised stream limit bounds the requests.
         HEADERS => 0,
         CONTINUATION => EMPTY_COSTS,
         RST_STREAM => RESET_COSTS,
-        // A change of the initial window touches each stream.
+        // A change of the initial window size touches every stream.
         SETTINGS => 2 + open / STREAMS_PER_CREDIT,
-        // PRIORITY, PING, GOAWAY, WINDOW_UPDATE, and what nobody knows.
+        // PRIORITY, PING, GOAWAY, WINDOW_UPDATE and unknown types.
         _ => 1,
     }
 }
 
-/// One direction: where in which frame it is.
+/// Incremental frame parser for one direction.
 #[derive(Debug)]
 struct Follower {
     kind: u8,
-    /// Bytes of the payload that are still to come.
+    /// Remaining payload bytes of the current frame.
     left: u32,
-    /// The beginning of a head that is cut in two.
+    /// The first part of a frame header that spans two chunks.
     head: [u8; HEAD_BYTES],
     head_len: u8,
 }
 
-/// Something that was met.
+/// An event from the frame parser.
 enum Part {
-    /// The head of a frame has ended.
+    /// A complete frame header.
     Head(Head),
-    /// So many bytes of the payload of a frame of this kind.
+    /// A frame type and a number of payload bytes.
     Payload(u8, u32),
 }
 
@@ -148,7 +151,7 @@ struct Head {
 }
 
 impl Follower {
-    /// A frame comes first.
+    /// Creates a parser at a frame boundary.
     const fn new() -> Self {
         Self { kind: 0, left: 0, head: [0; HEAD_BYTES], head_len: 0 }
     }
@@ -173,7 +176,7 @@ impl Follower {
                 self.head[filled..filled + len].copy_from_slice(&bytes[..len]);
                 bytes = &bytes[len..];
                 if filled + len < HEAD_BYTES {
-                    self.head_len += u8::try_from(len).expect("a part of a head");
+                    self.head_len += u8::try_from(len).expect("shorter than a frame header");
                     return;
                 }
                 self.head_len = 0;
@@ -191,7 +194,7 @@ impl Head {
     }
 }
 
-/// Length in 3 bytes, kind, flags, stream in 4.
+/// Size of a frame header: length (3 bytes), type, flags and stream ID (4 bytes).
 const HEAD_BYTES: usize = 9;
 
 const DATA: u8 = 0;
@@ -202,24 +205,25 @@ const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// What a connection may spend at once: 16,384 PINGs, or 4,096 cancelled requests, or 63 changes of the window of 512 streams.
+/// Maximum credit: 16,384 PINGs, 4,096 cancelled requests, or 63 window changes with 512 open streams.
 const CREDIT_MAX: u32 = 16_384;
-/// What it gets each second whatever it does. Keep-alive wants one PING in seconds.
+/// Credit granted per second. Keep-alive needs only one PING every few seconds.
 const CREDIT_PER_SEC: u32 = 4096;
-/// For a frame of data that it is sent: two WINDOW_UPDATEs and a PING that measures the bandwidth.
+/// Credit per DATA frame sent. Covers two WINDOW_UPDATEs and a PING for bandwidth estimation.
 const DATA_EARNS: u32 = 3;
-/// And for each so many bytes of it: clients that take it in smaller parts tell of each.
+/// Bytes of DATA sent per extra unit of credit. Some clients send a WINDOW_UPDATE for each small read.
 const BYTES_PER_CREDIT: u32 = 1024;
-/// For the head of an answer: it may be cancelled then.
+/// Credit per response head, so that the client can cancel the response.
 const ANSWER_EARNS: u32 = 4;
-/// A request that is cancelled was work for nothing.
+/// Cost of a reset, because a cancelled request is wasted work.
 const RESET_COSTS: u32 = 4;
-/// Data below this is kept in a frame of many times its size. Ends of gRPC and s2s frames that travel alone are longer.
+/// A DATA frame below this size occupies many times its size in memory. The trailing fragments of gRPC and s2s frames
+/// that are sent alone are longer.
 const CRUMB_BYTES: u32 = 4;
 const CRUMB_COSTS: u32 = 1;
-/// A frame that brings nothing.
+/// Cost of a frame without useful content.
 const EMPTY_COSTS: u32 = 4;
-/// Streams that are touched for one unit.
+/// Number of open streams that add one unit to the cost of a SETTINGS frame.
 const STREAMS_PER_CREDIT: u32 = 2;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests of the frame meter: by hand, and however the bytes are cut.
+//! Tests of the frame meter, with fixed cases and with arbitrary chunk boundaries.
 
 use proptest::prelude::*;
 
@@ -16,7 +16,7 @@ fn begun() -> FrameMeter {
     FrameMeter::new(0)
 }
 
-/// How many such frames it takes, one after the other, with so many requests open.
+/// Returns how many times the meter accepts `bytes` in a row, with `open` open requests.
 fn taken(meter: &mut FrameMeter, bytes: &[u8], now: u32, open: u32) -> u32 {
     (0..1 << 20).find(|_| meter.came(bytes, now, open).is_err()).expect("a flood")
 }
@@ -54,11 +54,11 @@ fn each_flood_ends_and_keep_alive_does_not() {
     assert_eq!(taken(&mut begun(), &frame(DATA, 0, &[]), 0, 0), CREDIT_MAX / EMPTY_COSTS);
     assert_eq!(taken(&mut begun(), &frame(SETTINGS, 0, &[0; 6]), 0, 0), CREDIT_MAX / 2);
     assert_eq!(taken(&mut begun(), &frame(SETTINGS, 0, &[0; 6]), 0, 512), 63);
-    assert_eq!(taken(&mut begun(), &frame(200, 0, &[]), 0, 0), CREDIT_MAX, "kinds that nobody knows, too");
+    assert_eq!(taken(&mut begun(), &frame(200, 0, &[]), 0, 0), CREDIT_MAX, "unknown frame types cost credit too");
     let mut patient = begun();
     for second in 0..1000 {
         for _ in 0..CREDIT_PER_SEC {
-            patient.came(&frame(PING, 0, &[0; 8]), second, 100).expect("what a second gives");
+            patient.came(&frame(PING, 0, &[0; 8]), second, 100).expect("within the per-second credit");
         }
     }
 }
@@ -70,7 +70,7 @@ fn what_a_client_is_sent_explains_what_it_tells() {
         [frame(WINDOW_UPDATE, 0, &[0; 4]), frame(WINDOW_UPDATE, 0, &[0; 4]), frame(PING, 0, &[0; 8])].concat();
     for _ in 0..100_000 {
         meter.went(&frame(DATA, 0, b"a small one"));
-        meter.came(&updates, 0, 10).expect("three frames for one of data");
+        meter.came(&updates, 0, 10).expect("three control frames per DATA frame");
     }
     let update = frame(WINDOW_UPDATE, 0, &[0; 4]);
     for _ in 0..1000 {
@@ -86,8 +86,8 @@ fn requests_that_are_answered_may_be_cancelled() {
     let mut meter = begun();
     for _ in 0..100_000 {
         meter.came(&frame(HEADERS, END_HEADERS, b"head"), 0, 1).expect("a request");
-        meter.went(&frame(HEADERS, END_HEADERS, b"answer"));
-        meter.came(&frame(RST_STREAM, 0, &[0; 4]), 0, 1).expect("its end");
+        meter.went(&frame(HEADERS, END_HEADERS, b"response"));
+        meter.came(&frame(RST_STREAM, 0, &[0; 4]), 0, 1).expect("the response earned the credit");
     }
     assert!(
         taken(&mut meter, &[frame(HEADERS, END_HEADERS, b"head"), frame(RST_STREAM, 0, &[0; 4])].concat(), 0, 1)

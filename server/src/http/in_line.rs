@@ -1,5 +1,7 @@
-//! A batch of an append session that a limit makes wait. A single append is refused instead; a session is slowed down, as
-//! S2 does it: its inputs are ordered, so a refusal of one would throw away all that the client has sent behind it.
+//! Throttling of append sessions by rate limits.
+//!
+//! A unary append over the limit is rejected, but a session is delayed, as in S2. Its inputs are ordered, so rejecting
+//! one would discard everything that the client sent after it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +12,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::admission::{Limited, Limits, Subject};
 
-/// How a batch stands in line. It has not asked yet when it is new.
+/// The wait of one batch for admission. The default value has made no attempt yet.
 #[derive(Default)]
 pub(crate) struct InLine {
     refusals_count: u32,
@@ -19,7 +21,7 @@ pub(crate) struct InLine {
 }
 
 impl InLine {
-    /// Ready when the batch is admitted, or has waited for [`WAIT_MAX`] in vain.
+    /// Returns ready when the batch is admitted, or with an error after [`WAIT_MAX`].
     pub(crate) fn poll_admitted(
         &mut self,
         limits: &Limits,
@@ -49,7 +51,8 @@ impl InLine {
     }
 }
 
-/// No client waits longer for an ack; beyond it the session ends with 429 `rate_limited`, and the batch is not applied.
+/// No client waits longer than this for an ack. After this time the session ends with 429 `rate_limited`, and the batch
+/// is not applied.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

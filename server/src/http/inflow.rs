@@ -1,4 +1,4 @@
-//! The body of a request, which tells its connection what is taken of it.
+//! A request body that reports the bytes read from it to its connection's receive accounting.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 
 use super::watch::Connection;
 
-/// The body of a request. What is read of it is told to its connection.
+/// A request body. Reading from it releases the connection's charge for received data.
 pub(crate) struct Inflow {
     body: Incoming,
     connection: Rc<Connection>,
@@ -20,7 +20,7 @@ pub(crate) struct Inflow {
 }
 
 impl Inflow {
-    /// A body that nobody has read of.
+    /// Wraps an unread body.
     #[must_use]
     pub(crate) fn new(body: Incoming, connection: &Rc<Connection>) -> Self {
         let bodies = &connection.intake.bodies;
@@ -28,7 +28,7 @@ impl Inflow {
         Self { body, connection: Rc::clone(connection), is_over: false, has_come: Rc::default() }
     }
 
-    /// Tells whether anything of it was read.
+    /// Returns a flag that is set once any frame of the body has been read.
     pub(crate) fn has_come(&self) -> Rc<Cell<bool>> {
         Rc::clone(&self.has_come)
     }
@@ -50,7 +50,7 @@ impl Body for Inflow {
                 }
             }
             Poll::Ready(Some(Err(_)) | None) => self.is_over = true,
-            // Of HTTP/1.1 everything that was read ahead is this body's.
+            // In HTTP/1.1 all buffered data belongs to this body, so the buffer must be empty.
             Poll::Pending if !self.connection.is_h2() => self.connection.intake.is_empty_now(),
             Poll::Pending => {}
         }
@@ -68,7 +68,7 @@ impl Body for Inflow {
 
 impl Drop for Inflow {
     fn drop(&mut self) {
-        // What is there already goes with the body, and is no longer held.
+        // Discard the data that has already arrived, which releases its charge.
         let mut cx = Context::from_waker(Waker::noop());
         while !self.is_over && !self.body.is_end_stream() {
             if Pin::new(&mut *self).poll_frame(&mut cx).is_pending() {

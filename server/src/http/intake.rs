@@ -1,8 +1,8 @@
-//! What has come on a connection and nobody has asked for yet: data that waits in the windows of HTTP/2, what is read ahead
-//! of HTTP/1.1, and heads that do not end. It is charged to the connection until whoever reads a body takes it.
+//! Accounting of data that a connection has received but no handler has read: data in HTTP/2 flow-control windows,
+//! HTTP/1.1 read-ahead, and incomplete request heads. The connection is charged until a handler reads the data.
 //!
-//! The frame meter tells what came, bodies tell what was taken. Which stream a body is of is not known here, so a sum that
-//! ran away (padding, data for streams that are no more) is put right whenever nothing can be left.
+//! The frame meter reports arrivals, and request bodies report reads. The totals are not kept per stream, so padding
+//! and data for closed streams make them drift. They are reset whenever the buffers must be empty.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -10,22 +10,22 @@ use std::rc::Rc;
 use super::frames::Came;
 use super::ledger::{Charge, Party, Purpose};
 
-/// What has come and was not taken.
+/// An estimate of a connection's received but unread data.
 pub(crate) struct Intake {
     bytes: Cell<usize>,
-    /// Frames of HTTP/2 that these came in.
+    /// Number of HTTP/2 frames that hold `bytes`.
     frames: Cell<usize>,
-    /// Bytes of a head that has not ended.
+    /// Bytes of an incomplete request head.
     head_bytes: Cell<usize>,
-    /// Bodies that somebody reads or will read.
+    /// Number of request bodies that are still open.
     pub(super) bodies: Cell<u32>,
-    /// Whether the connection is not listened to until some of it is taken.
+    /// True while socket reads are paused until some buffered data is consumed.
     pub(super) is_paused: Cell<bool>,
     charge: RefCell<Charge>,
 }
 
 impl Intake {
-    /// Nothing has come.
+    /// Creates an empty buffer account.
     #[must_use]
     pub(crate) fn new(party: &Rc<Party>) -> Self {
         Self {
@@ -38,45 +38,46 @@ impl Intake {
         }
     }
 
-    /// Frames of HTTP/2 have come; behind them a head has not ended, or has.
-    pub(super) fn came(&self, came: Came, in_head: bool) {
-        let head_bytes = if in_head { self.head_bytes.get() + came.head_bytes as usize } else { 0 };
-        if came.data_bytes == 0 && came.data_frames == 0 && head_bytes == self.head_bytes.get() {
+    /// Records received HTTP/2 frames. `in_head` is true if they end inside a header block.
+    pub(super) fn came(&self, received: Came, in_head: bool) {
+        let head_bytes = if in_head { self.head_bytes.get() + received.head_bytes as usize } else { 0 };
+        if received.data_bytes == 0 && received.data_frames == 0 && head_bytes == self.head_bytes.get() {
             return;
         }
         self.head_bytes.set(head_bytes);
-        self.bytes.set(self.bytes.get() + came.data_bytes as usize);
-        self.frames.set(self.frames.get() + came.data_frames as usize);
+        self.bytes.set(self.bytes.get() + received.data_bytes as usize);
+        self.frames.set(self.frames.get() + received.data_frames as usize);
         self.settle();
     }
 
-    /// So many bytes of the body of an HTTP/1.1 request have come.
+    /// Records received bytes of an HTTP/1.1 request body.
     pub(super) fn came_http1(&self, bytes: usize) {
         self.bytes.set((self.bytes.get() + bytes).min(HTTP1_BUFFER_BYTES_MAX));
         self.settle();
     }
 
-    /// So many bytes of the head of an HTTP/1.1 request have come, and not its end. Their buffer grows by doubling.
+    /// Records received bytes of an incomplete HTTP/1.1 head. They count twice, because the buffer grows by doubling.
     pub(super) fn head_came_http1(&self, bytes: usize) {
         self.head_bytes.set((self.head_bytes.get() + 2 * bytes).min(2 * HTTP1_BUFFER_BYTES_MAX));
         self.settle();
     }
 
-    /// The head has ended: whoever serves the request has it.
+    /// Releases the charge for a completed head, which now belongs to the request handler.
     pub(super) fn head_ended(&self) {
         if self.head_bytes.replace(0) > 0 {
             self.settle();
         }
     }
 
-    /// There is nothing to read, so nothing can be left.
+    /// Resets the totals when the buffers are known to be empty.
     pub(super) fn is_empty_now(&self) {
         if self.bytes.replace(0) + self.frames.replace(0) > 0 {
             self.settle();
         }
     }
 
-    /// Whether the connection holds more than its part: what else it sends may stay in the network.
+    /// Returns true, and pauses the connection, if it holds more than its share. Further data then stays in the
+    /// network.
     #[must_use]
     pub(super) fn is_beyond_share(&self) -> bool {
         let charge = self.charge.borrow();
@@ -85,12 +86,12 @@ impl Intake {
         is_beyond
     }
 
-    /// So many bytes were taken in one piece.
+    /// Records that a handler read one chunk of `bytes`.
     pub(super) fn taken(&self, bytes: usize) {
         if bytes == 0 {
             return;
         }
-        // In HTTP/2 each piece is a frame: when the last is taken, no byte is left.
+        // In HTTP/2 each chunk is one frame, so no bytes remain after the last frame.
         let frames = self.frames.get().saturating_sub(1);
         let is_last = self.frames.get() == 1;
         self.frames.set(frames);
@@ -110,12 +111,13 @@ impl Intake {
     }
 }
 
-/// Whoever holds no more than this is always listened to.
+/// A connection that holds at most this many bytes is never paused.
 const LISTEN_BYTES: usize = 64 << 10;
-/// What HTTP/2 keeps for a frame of data beside its bytes: an event of some 270 B, in a slab that grows by doubling.
+/// Memory that h2 uses per DATA frame in addition to the payload: an event of about 270 B, in a slab that grows by
+/// doubling.
 const FRAME_OVERHEAD_BYTES: usize = 640;
 
-/// What is read ahead of HTTP/1.1: inputs of a session that are not larger lie in one piece and are not copied.
+/// Size of the HTTP/1.1 read buffer. Session inputs up to this size are contiguous and need no copy.
 pub(crate) const HTTP1_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 #[cfg(test)]
@@ -138,12 +140,12 @@ mod tests {
         intake.taken(100);
         assert_eq!(held(&intake), 200 + FRAME_OVERHEAD_BYTES);
         intake.taken(190);
-        assert_eq!(held(&intake), 0, "padding is no piece of its own");
+        assert_eq!(held(&intake), 0, "padding is released with the last frame");
         intake.came(came(0, 0, 500), true);
         intake.came(came(0, 0, 400), true);
         assert_eq!(held(&intake), 900);
         intake.came(came(0, 0, 10), false);
-        assert_eq!(held(&intake), 0, "a head that has ended is a request's");
+        assert_eq!(held(&intake), 0, "a completed head belongs to its request");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `/v1/streams/{stream}/lease`: POST acquires, PUT renews, DELETE releases, GET inspects (docs/leases.md).
+//! `/v1/streams/{stream}/lease`: POST acquires, PUT renews, DELETE releases and GET inspects (docs/guides/leases.md).
 
 use api::json::Object;
 use api::schema::{self, fencing_token, nullable, object, one_of, reference, text};
@@ -17,10 +17,10 @@ use super::answer::{self, Answer, header};
 use crate::resource::Caller;
 use crate::resource::leases::{Outcome, Wanted, ask, held_message, lost_message};
 
-/// Answers a request to `/v1/streams/{stream}/lease`.
+/// Handles a request to `/v1/streams/{stream}/lease`.
 ///
 /// # Errors
-/// As [`ask`].
+/// See [`execute_lease_command`].
 pub(crate) async fn serve(
     caller: Caller<'_>,
     basin: &BasinInfo,
@@ -54,10 +54,10 @@ pub(crate) async fn serve(
     })
 }
 
-/// What a request to there wants.
+/// Parses a lease request.
 ///
 /// # Errors
-/// 400 or 422 for what is malformed.
+/// 400 or 422 if the request is malformed.
 pub(crate) fn wanted(parts: &Parts, body: &Bytes) -> Result<Wanted, ApiError> {
     Ok(match parts.method {
         Method::POST => {
@@ -93,16 +93,16 @@ fn shown(lease: &LeaseInfo) -> Value {
     })
 }
 
-/// The schemas of what is asked for and what is answered.
+/// Returns the OpenAPI schemas of lease requests and responses.
 pub(crate) fn schemas() -> [(&'static str, Value); 7] {
     let of = |about, token: &[(&str, Value)]| {
         let mut lease = object(
             about,
             [
-                ("holder", text("Who has it.")),
-                ("generation", schema::u64("How often the lease of this stream was given.")),
-                ("duration_ms", schema::u64("For how long it is given or renewed, in milliseconds.")),
-                ("expires_in_ms", schema::u64("How long it holds yet, in milliseconds.")),
+                ("holder", text("Name of the lease holder.")),
+                ("generation", schema::u64("Number of times that the lease on this stream has been granted.")),
+                ("duration_ms", schema::u64("Duration of each grant or renewal, in milliseconds.")),
+                ("expires_in_ms", schema::u64("Time until the lease expires, in milliseconds.")),
             ],
         );
         for (key, schema) in token {
@@ -111,45 +111,46 @@ pub(crate) fn schemas() -> [(&'static str, Value); 7] {
         }
         lease
     };
-    let token = fencing_token("To append with, to renew and to release.");
-    let code = |code: &str| ("code", one_of("What went wrong.", [code]));
-    let message = || ("message", text("What went wrong, for people."));
+    let token = fencing_token("The token for appending, and for renewing and releasing the lease.");
+    let code = |code: &str| ("code", one_of("The error code.", [code]));
+    let message = || ("message", text("A human-readable description of the error."));
     [
         ("AcquireLeaseRequest", schema::of::<AcquireJson>()),
         ("RenewLeaseRequest", schema::of::<RenewJson>()),
-        ("Lease", of("A lease that is in force.", &[])),
-        ("AcquiredLease", of("A lease that the caller has now.", &[("token", token)])),
-        ("LeaseHeld", of("The lease of another.", &[code("lease_held"), message()])),
-        ("LeaseLost", object("The token is of no lease that is in force.", [code("lease_lost"), message()])),
-        ("LeaseStatus", object("Who has the lease.", [("lease", nullable(reference("Lease")))])),
+        ("Lease", of("An active lease.", &[])),
+        ("AcquiredLease", of("A lease that the client has just acquired.", &[("token", token)])),
+        ("LeaseHeld", of("An active lease of another holder.", &[code("lease_held"), message()])),
+        ("LeaseLost", object("The token does not belong to an active lease.", [code("lease_lost"), message()])),
+        ("LeaseStatus", object("The active lease, if any.", [("lease", nullable(reference("Lease")))])),
     ]
 }
 
-/// Who wants the lease.
+/// A request to acquire a lease.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "AcquireLeaseRequest")]
 #[serde(deny_unknown_fields)]
 struct AcquireJson {
-    /// Who will have it, for others to see: 1 to 64 bytes of text without control characters.
+    /// Name of the holder, visible to other clients: 1 to 64 bytes of text without control characters.
     #[schemars(length(min = 1, max = 64), regex(pattern = r"^[^\u0000-\u001f\u007f-\u009f]*$"))]
     holder: String,
-    /// For how long it shall hold when it is not renewed, in milliseconds.
+    /// Time until the lease expires unless it is renewed, in milliseconds.
     #[schemars(range(min = 1000, max = 3_600_000))]
     duration_ms: u64,
-    /// How long to wait for it while somebody else has it, in milliseconds. Null or absent: not at all.
+    /// Time to wait while another client holds the lease, in milliseconds. If null or absent, the request does not
+    /// wait.
     #[schemars(range(max = 60_000))]
     wait_ms: Option<u64>,
 }
 
-/// A lease that shall hold for longer.
+/// A request to renew a lease.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "RenewLeaseRequest")]
 #[serde(deny_unknown_fields)]
 struct RenewJson {
-    /// The token that came with it.
+    /// The token that was returned when the lease was acquired.
     #[schemars(length(min = 1, max = 36))]
     token: String,
-    /// Another duration, in milliseconds. Null or absent: the one it has.
+    /// The new duration, in milliseconds. If null or absent, the duration is unchanged.
     #[schemars(range(min = 1000, max = 3_600_000))]
     duration_ms: Option<u64>,
 }

@@ -1,17 +1,19 @@
-//! One ledger of bytes per front: whatever a client makes the front keep is charged to its connection, from the socket in to
-//! the socket out, by what it is for.
+//! The per-worker memory budget. All memory that a client makes the worker hold, from socket read to socket write, is
+//! charged to the client's connection under a category.
 //!
-//! Five pools, so that slow readers take nothing from those who append or read a little ([`Pool`]). Bytes get into a pool
-//! in two ways. What the front may still refuse or put off is *tried* ([`Party::try_charge`], [`Turn`]): nobody gets more
-//! than its part of what is free, so that there is always something left for the next one. What is there already is
-//! *taken* ([`Party::take`]), even beyond the limit. A pool that is full is made lighter by cutting the largest holders whose
-//! clients make no progress (`relief`).
+//! The budget has five pools ([`MemoryPool`]), so that slow readers cannot starve appends or small reads. Memory is
+//! charged in two ways:
+//! - Work that can still be rejected or deferred uses [`BudgetClient::try_charge`] or a [`MemoryWaiter`]. These enforce
+//!   a fair share of the free memory, so some always remains for the next client.
+//! - Memory that is already allocated uses [`BudgetClient::force_charge`], which may exceed the limit.
 //!
-//! The part: a connection may hold as much of a pool as is left free of it, a token or a basin four times that. So one
-//! connection gets half of a pool that nobody else wants, and n of them leave 1/(n + 1) of it for whoever comes next.
+//! When a pool is full, the worker evicts the largest connections whose clients make no progress.
 //!
-//! Charges that wait for a client (for the rest of a body, or for an answer to be taken) have a stamp: when something moved
-//! last (`ages`). It shows who stands still, by answer and not by connection.
+//! Fair share: a connection may hold as much of a pool as remains free, and a token or basin four times that. One
+//! connection thus gets half of an uncontended pool, and n connections leave 1/(n + 1) of it free.
+//!
+//! A charge that waits for the client (to send the rest of a body, or to read a response) records the time of its last
+//! progress. Stalls are therefore detected per response, not per connection.
 
 mod ages;
 mod charge;
@@ -39,7 +41,7 @@ use line::Line;
 pub(crate) use line::Turn;
 
 impl Purpose {
-    /// The pool that it is taken from.
+    /// Returns the pool that this category is charged to.
     const fn pool(self) -> Pool {
         match self {
             Self::Received => Pool::Received,
@@ -51,28 +53,28 @@ impl Purpose {
     }
 }
 
-/// Parts of a front's memory.
+/// A partition of a worker's memory budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pool {
-    /// What has come and nobody has asked for yet: a quarter on top of the others. Whoever has more than its part of it is not listened to for a
-    /// moment.
+    /// Received data that no handler has read yet. One quarter of the budget, in addition to it. A connection over its
+    /// share is briefly not read from.
     Received,
-    /// What is asked for: half. Full: a unary request waits a moment and is answered 429, an append session reads on when what
-    /// it has under way is durable.
+    /// Request bodies and appends. Half of the budget. When full, a unary request waits briefly and then gets a 429,
+    /// and an append session resumes reading once its in-flight appends are durable.
     In,
-    /// Answers that are made at once: an eighth. Full: a read waits a moment, then it is answered 429.
+    /// Unary responses and acks. One eighth of the budget. When full, a read waits briefly and then gets a 429.
     Answers,
-    /// What read sessions are sent: the rest. Full: they wait for each other, and keep a position instead of bytes.
+    /// Data for read sessions. The remaining three eighths. When full, sessions queue and hold only their position.
     Sessions,
-    /// What each open request costs by itself: half on top of the others. Full: one more is answered 429.
+    /// The fixed overhead of open requests. Half of the budget, in addition to it. When full, a new request gets a 429.
     Requests,
 }
 
 impl Pool {
-    /// All of them.
+    /// All pools, in index order.
     pub(crate) const ALL: [Self; 5] = [Self::Received, Self::In, Self::Answers, Self::Sessions, Self::Requests];
 
-    /// Its name in the log and the metrics.
+    /// Returns the name of the pool in logs and metrics.
     #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
@@ -85,23 +87,23 @@ impl Pool {
     }
 }
 
-/// The ledger of a front.
+/// The memory budget of one worker.
 pub(crate) struct Ledger {
     levels: [Level; Pool::ALL.len()],
-    /// The coarse clock of the front.
+    /// The worker's coarse clock, in seconds.
     seconds: Cell<u32>,
-    /// Tokens and basins that hold something, or are about to.
+    /// The tokens and basins that hold memory or are about to.
     shares: RefCell<BTreeMap<Named, Weak<Share>>>,
     metrics: Arc<FrontMetrics>,
-    /// Told when a pool is full.
+    /// Notified when a pool needs eviction.
     pressed: Notify,
 }
 
-/// How full a pool is, and who waits for it.
+/// The usage and the wait queue of one pool.
 struct Level {
     bytes_max: usize,
     used: Cell<usize>,
-    /// Somebody was refused, or took more than there was, since the pool was last relieved.
+    /// True if a charge was rejected or exceeded the limit since the last eviction pass.
     is_pressed: Cell<bool>,
     line: RefCell<Line>,
 }
@@ -110,33 +112,33 @@ struct Level {
 #[derive(Default)]
 struct Held([Cell<usize>; Pool::ALL.len()]);
 
-/// What one connection holds.
+/// The memory that one connection holds.
 #[derive(Default)]
 pub(crate) struct Account {
     held: Held,
-    /// What waits for the client to send.
+    /// Bytes that wait for the client to send more.
     coming: Ages,
-    /// What waits for the client to take it.
+    /// Bytes that wait for the client to read them.
     leaving: Ages,
 }
 
-/// What one token or basin holds, on all connections of the front.
+/// The memory that one token or basin holds across all connections of the worker.
 struct Share {
     held: Held,
     ledger: Weak<Ledger>,
     named: Named,
 }
 
-/// Whose share it is.
+/// Identifies a token or basin for fair sharing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Named {
-    /// By the hash of its secret.
+    /// A token, by the hash of its secret.
     Token([u8; 32]),
-    /// By its id.
+    /// A basin, by its ID.
     Basin(BasinId),
 }
 
-/// On whose behalf bytes are held: a connection, and the token and the basin of a request on it where these are known.
+/// The entity that memory is charged to: a connection, plus the token and basin of a request if they are known.
 pub(crate) struct Party {
     ledger: Rc<Ledger>,
     account: Rc<Account>,
@@ -144,21 +146,22 @@ pub(crate) struct Party {
     basin: Option<Rc<Share>>,
 }
 
-/// Whether bytes may be had.
+/// The result of checking a charge against a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fit {
     Yes,
-    /// Not before others give back.
+    /// The pool lacks free memory.
     NoRoom,
-    /// Not before the connection has less of it, or its token or basin has on other connections, or more is free.
+    /// The connection, token or basin would exceed its fair share.
     OverShare {
-        /// Whether it is not the connection that has too much.
+        /// True if other connections are the cause, not this connection's own usage.
         by_others: bool,
     },
 }
 
 impl Ledger {
-    /// Splits `bytes_max` into pools; beside them what was only received has a quarter of it, and open requests a half.
+    /// Splits `bytes_max` into pools. In addition, received data gets a quarter of `bytes_max` and open requests get
+    /// half.
     #[must_use]
     pub(crate) fn new(bytes_max: usize, metrics: Arc<FrontMetrics>) -> Rc<Self> {
         let level = |eighths: usize| Level {
@@ -176,14 +179,14 @@ impl Ledger {
         })
     }
 
-    /// The party of a new connection, before anything else is known of it.
+    /// Creates the budget client of a new connection, without a token or basin.
     #[must_use]
     pub(crate) fn connect(self: &Rc<Self>) -> Rc<Party> {
         Rc::new(Party { ledger: Rc::clone(self), account: Rc::default(), token: None, basin: None })
     }
 
-    /// Follows the clock of the front. Whoever still waits because of others asks for relief again: when it came, they may not
-    /// have stood still for long enough.
+    /// Advances the clock. Waiters that are still blocked by other connections request eviction again, because those
+    /// connections may not have been stalled long enough the last time.
     pub(crate) fn tick(&self, seconds: u32) {
         self.seconds.set(seconds);
         for pool in Pool::ALL {
@@ -194,12 +197,12 @@ impl Ledger {
         }
     }
 
-    /// Seconds on that clock.
+    /// Returns the time of the coarse clock, in seconds.
     pub(crate) const fn seconds(&self) -> u32 {
         self.seconds.get()
     }
 
-    /// What is used of a pool, and how much there is.
+    /// Returns the used bytes and the capacity of a pool.
     #[must_use]
     pub(crate) fn level(&self, pool: Pool) -> (usize, usize) {
         let level = self.at(pool);
@@ -210,14 +213,15 @@ impl Ledger {
         &self.levels[pool as usize]
     }
 
-    /// Asks for relief of a pool that is full.
+    /// Requests an eviction pass for a full pool.
     fn press(&self, pool: Pool) {
         if !self.at(pool).is_pressed.replace(true) {
             self.pressed.notify_one();
         }
     }
 
-    /// Wakes those in line for a pool, in order, as many as fit. Whether others keep somebody waiting.
+    /// Wakes the waiters of a pool in order, as many as fit. Returns true if a waiter is blocked by other connections
+    /// and needs eviction.
     fn call(&self, pool: Pool) -> bool {
         let level = self.at(pool);
         if level.line.borrow().is_empty() {
@@ -246,7 +250,7 @@ impl Ledger {
 }
 
 impl Fit {
-    /// Whether others keep the party from what it wants: relief may help.
+    /// Returns true if other connections block the charge, so that eviction may help.
     const fn wants_relief(self) -> bool {
         match self {
             Self::NoRoom | Self::OverShare { by_others: true } => true,
@@ -263,7 +267,7 @@ impl Level {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        assert!(self.held.0.iter().all(|held| held.get() == 0), "every charge keeps its shares");
+        assert!(self.held.0.iter().all(|held| held.get() == 0), "a share outlives its charges");
         if let Some(ledger) = self.ledger.upgrade() {
             ledger.shares.borrow_mut().remove(&self.named);
         }
@@ -287,7 +291,7 @@ impl Held {
 }
 
 impl Account {
-    /// Whether something has waited for longer than `secs` for the client to take it.
+    /// Returns true if any data has waited more than `secs` for the client to read it.
     #[must_use]
     pub(crate) fn leaves_stuck(&self, now: u32, secs: u32) -> bool {
         self.leaving.older_bytes(now, secs) > 0
@@ -302,13 +306,13 @@ impl Account {
 }
 
 impl Party {
-    /// The account of the connection.
+    /// Returns the account of the connection.
     #[must_use]
     pub(crate) const fn account(&self) -> &Rc<Account> {
         &self.account
     }
 
-    /// The same connection, for whoever has `access`, in `basin`.
+    /// Returns a budget client for the same connection with the token of `access` and `basin`.
     #[must_use]
     pub(crate) fn with(self: &Rc<Self>, access: &Access, basin: Option<BasinId>) -> Rc<Self> {
         let token = match access {
@@ -325,29 +329,29 @@ impl Party {
         Rc::new(Self { ledger, account, token: share(token), basin: share(basin) })
     }
 
-    /// Takes `bytes`, if the pool has them and the party may have as much of it.
+    /// Charges `bytes` if the pool has room and the fair share allows it.
     pub(crate) fn try_charge(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Option<Charge> {
         let mut charge = Charge::new(self, purpose);
         charge.grow(bytes).then_some(charge)
     }
 
-    /// Takes `bytes` that can be done without: nobody is cut for them.
+    /// Tries to charge `bytes` for optional work. A failure does not trigger eviction.
     pub(crate) fn charge_spare(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Option<Charge> {
         let mut charge = Charge::new(self, purpose);
         charge.grow_spare(bytes).then_some(charge)
     }
 
-    /// Takes `bytes` even beyond the limit: for what is there already, or without which nothing would move.
+    /// Charges `bytes` even beyond the limit. Use it for memory that is already allocated or is required for progress.
     pub(crate) fn take(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Charge {
         let mut charge = Charge::new(self, purpose);
         charge.settle(bytes);
         charge
     }
 
-    /// Takes `bytes`, and waits a moment for them.
+    /// Charges `bytes`, waiting briefly if necessary.
     ///
     /// # Errors
-    /// 429 when they are still not there.
+    /// 429 if the memory does not become available in time.
     pub(crate) async fn charge_soon(self: &Rc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, ApiError> {
         if let Some(charge) = self.try_charge(purpose, bytes) {
             return Ok(charge);
@@ -357,12 +361,12 @@ impl Party {
         tokio::time::timeout(ROOM_WAIT_MAX, room).await.map_err(|_| busy())
     }
 
-    /// Whether the party could have `bytes` more for this.
+    /// Returns true if a charge of `bytes` would fit.
     pub(crate) fn has_room(&self, purpose: Purpose, bytes: usize) -> bool {
         self.fit(purpose.pool(), bytes) == Fit::Yes
     }
 
-    /// Whether the connection would hold next to nothing with `bytes` more.
+    /// Returns true if the connection would hold at most `SMALL_BYTES` of the pool after a charge of `bytes`.
     pub(crate) fn holds_little(&self, purpose: Purpose, bytes: usize) -> bool {
         self.account.held.of(purpose.pool()) + bytes <= SMALL_BYTES
     }
@@ -373,7 +377,7 @@ impl Party {
 
     fn fit_in(&self, pool: Pool, bytes: usize, free: usize) -> Fit {
         if bytes > free {
-            // Who holds next to nothing has a little room of its own beyond the limit.
+            // A connection that holds very little may exceed the pool limit slightly.
             let (used, bytes_max) = self.ledger.level(pool);
             let is_small = self.account.held.of(pool) + bytes <= SMALL_BYTES;
             return if is_small && used + bytes <= bytes_max + bytes_max / 8 { Fit::Yes } else { Fit::NoRoom };
@@ -385,7 +389,7 @@ impl Party {
             (true, true) => Fit::Yes,
             (true, false) => Fit::OverShare { by_others: true },
             (false, _) => {
-                // Alone in the pool it could have it, or not.
+                // Other connections are the cause if the charge would fit in an otherwise empty pool.
                 let (held, (_, bytes_max)) = (self.account.held.of(pool), self.ledger.level(pool));
                 Fit::OverShare { by_others: 2 * held + bytes <= bytes_max }
             }
@@ -415,20 +419,21 @@ impl Party {
     }
 }
 
-/// What somebody is told whose bytes cannot be had now.
+/// Returns the 429 error for a request whose memory is not available.
 pub(crate) fn busy() -> ApiError {
     Failure::from(Unavailable::Busy { retry_after_ms: RETRY_AFTER_MS }).into()
 }
 
-/// What an open request costs beside its head, body and answer: streams of HTTP/2, tasks, sessions. Measured with 9,000 over
-/// 20 connections: 2.3 KB of an answer that is not taken, 6.3 KB of an append session or a body that does not come, 8.9 KB of a
-/// read session.
+/// Overhead of an open request, excluding head, body and response: HTTP/2 stream state, tasks and sessions.
+///
+/// Measured with 9,000 requests over 20 connections: 2.3 KB for an unread response, 6.3 KB for an append session or a
+/// stalled body, and 8.9 KB for a read session.
 pub(crate) const REQUEST_BYTES: usize = 9 << 10;
-/// Whoever holds less than this is within its part, however little is free.
+/// Usage up to this size is always within the fair share, however little is free.
 const SMALL_BYTES: usize = 64 << 10;
-/// How often what is free a token or a basin may hold.
+/// A token or basin may hold this multiple of a pool's free memory.
 const SHARE_TIMES_FREE: usize = 4;
-/// How long a request waits for memory before it is answered 429.
+/// Time that a request waits for memory before it gets a 429.
 const ROOM_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(2);
-/// What a client is told to wait when the memory for what it asks is used up.
+/// Retry delay that is sent to a client when memory is exhausted.
 const RETRY_AFTER_MS: u32 = 100;

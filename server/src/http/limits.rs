@@ -1,4 +1,5 @@
-//! What a request may bring: a body is bounded before it is buffered, and counted as it comes, whatever was announced.
+//! Size and time limits for request bodies. A body is checked before it is buffered and charged as it arrives,
+//! regardless of its declared length.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,44 +18,44 @@ use super::ledger::{Charge, Party, Purpose, busy};
 use super::watch::Connection;
 use crate::phase::Phase;
 
-/// Largest protobuf body of a unary append: a full batch with room for what the metered size does not count.
+/// Maximum protobuf body of a unary append: a full batch plus the encoding overhead that is not metered.
 pub(crate) const PROTO_BYTES_MAX: usize = 2 << 20;
-/// Largest JSON body of a unary append: a full batch with every byte escaped.
+/// Maximum JSON body of a unary append: a full batch with every byte escaped.
 pub(crate) const JSON_BYTES_MAX: usize = 8 << 20;
-/// Largest body of a control-plane request.
+/// Maximum body of a control-plane request.
 pub(crate) const CONTROL_BYTES_MAX: usize = api::grpc::CONTROL_BYTES_MAX;
-/// A refused body is still read up to here, so that the client gets to see the answer.
+/// Maximum bytes of a rejected body that are read and discarded, so that the client receives the response.
 pub(crate) const DRAIN_BYTES_MAX: usize = 64 << 20;
-/// And for this long.
+/// Maximum time spent discarding a rejected body.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
-/// A whole body has to come within this time, however steady its drip.
+/// Maximum time for a whole body to arrive, even if it makes steady progress.
 const BODY_TIME_MAX: Duration = Duration::from_secs(120);
-/// What a body costs of which nothing has come.
+/// Memory charge for a body of which nothing has arrived yet.
 const READING_BYTES: usize = 256;
 
-/// A body that was read whole, and the memory it is counted under.
+/// A complete request body and its memory charge.
 pub(crate) struct WholeBody {
-    /// The bytes, decompressed.
+    /// The decompressed body.
     pub(crate) bytes: Bytes,
-    /// What they are charged under, kept for as long as they are.
+    /// The charge for `bytes`. Keep it as long as the bytes are in use.
     pub(crate) charge: Charge,
 }
 
-/// How much of a body is read, and how it is refused beyond.
+/// The size limit of a body and the error for exceeding it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BodyLimit {
-    /// Most bytes, compressed and not.
+    /// Maximum size in bytes, both before and after decompression.
     pub(crate) bytes_max: usize,
-    /// 400 with this code.
+    /// The error code of the 400 response.
     pub(crate) code: Code,
-    /// What is in it.
+    /// The kind of content.
     pub(crate) holds: Holds,
 }
 
-/// What a body holds, which may end its decompression early.
+/// The kind of content in a body. Some kinds allow decompression to stop early.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Holds {
-    /// Anything.
+    /// Any content.
     Document,
     /// An `AppendInput` in JSON.
     JsonRecords,
@@ -66,11 +67,11 @@ impl BodyLimit {
     }
 }
 
-/// Reads a whole body within `limit` on behalf of `party`, and undoes its content encoding.
+/// Reads a whole body within `limit`, charges it to `budget_client`, and decompresses it.
 ///
 /// # Errors
-/// 400 when it is too large or damaged, 408 when it comes too slowly, 429 when the memory for it is used up, 503 when the
-/// server stops before it is there.
+/// 400 if the body is too large or malformed, 408 if it arrives too slowly, 429 if memory is exhausted, and 503 if the
+/// server shuts down first.
 pub(crate) async fn read_body(
     front: &Front,
     (connection, party): (&Rc<Connection>, &Rc<Party>),
@@ -87,7 +88,7 @@ pub(crate) async fn read_body(
     let mut charge = Charge::new(party, Purpose::Bodies);
     let _reading = connection.reading_body();
     let read = {
-        // Pinned, it is not copied into each future that waits for it.
+        // Pin the future here, so that it is not copied into each enclosing future.
         let plain = std::pin::pin!(read_plain(&mut body, declared, &mut charge, limit));
         let timed = std::pin::pin!(tokio::time::timeout(BODY_TIME_MAX, plain));
         front.back.ending.before(Phase::Ending, timed).await
@@ -102,7 +103,7 @@ pub(crate) async fn read_body(
             tokio::task::spawn_local(drain(body));
             return Err(error);
         }
-        Err(_) => return Err(ApiError::new(Code::RequestTimeout, "the request body did not come in time")),
+        Err(_) => return Err(ApiError::new(Code::RequestTimeout, "timed out waiting for the request body")),
     };
     let bytes = match encoding {
         Compression::None => bytes,
@@ -124,7 +125,7 @@ pub(crate) async fn read_body(
     Ok(WholeBody { bytes, charge })
 }
 
-/// The body as it is on the wire. One frame, which is the common case, is not copied.
+/// Reads the body without decompressing it. A body of one frame, the common case, is not copied.
 async fn read_plain(
     body: &mut Inflow,
     declared: usize,
@@ -138,7 +139,7 @@ async fn read_plain(
         let frame = poll_fn(|cx| {
             let polled = Pin::new(&mut *body).poll_frame(cx);
             if polled.is_pending() && charge.bytes() == 0 {
-                // Whoever sends nothing lets us wait as well.
+                // Charge a minimum, so that a client that sends nothing is detected as stalled too.
                 charge.settle(READING_BYTES);
                 charge.moved();
             }
@@ -148,14 +149,14 @@ async fn read_plain(
             None => break,
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
             Some(Err(error)) => {
-                return Err(ApiError::new(Code::ClientHangup, format!("the request body broke off: {error}")));
+                return Err(ApiError::new(Code::ClientHangup, format!("the request body was interrupted: {error}")));
             }
         };
         len += data.len();
         if len > limit.bytes_max {
             return Err(limit.too_large());
         }
-        // What came so far waits for the client; but not while we let the client wait.
+        // The buffered data waits for the client, except while the server itself waits for memory.
         if !charge.grow(data.len()) {
             charge.is_ours();
             let party = Rc::clone(charge.party());
@@ -176,8 +177,8 @@ async fn read_plain(
     Ok(whole.map_or(first, BytesMut::freeze))
 }
 
-/// Reads and drops the rest of a body that is of no more use: closing on a client that still sends would reset the
-/// connection before it has seen its answer.
+/// Reads and discards the rest of an unwanted body. Closing while the client is still sending would reset the
+/// connection before the client has read its response.
 pub(crate) async fn drain(mut body: Inflow) {
     let rest = async {
         let mut len = 0;
@@ -188,6 +189,6 @@ pub(crate) async fn drain(mut body: Inflow) {
             }
         }
     };
-    // Whether it ended or not, the body is dropped now.
+    // Drop the body now, whether or not it has ended.
     let _ = tokio::time::timeout(DRAIN_TIME_MAX, rest).await;
 }

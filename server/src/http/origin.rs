@@ -1,9 +1,12 @@
-//! Who may come through the door, before anybody looks at tokens: one `Host` to a request, and on a server that asks for no
-//! tokens only programs and pages that belong here.
+//! `Host` and `Origin` checks, which run before authentication: protection against cross-site requests and DNS
+//! rebinding.
 //!
-//! A browser lets any page of the web send requests to `127.0.0.1`, and it lets a page whose name is made to mean
-//! `127.0.0.1` (DNS rebinding) read the answers. What it does not let a page do is lie about its origin and about the host
-//! that it asks. So an open server looks at both; programs send no `Origin` and have an address to call.
+//! Every request must have one host. A server that requires no tokens also accepts only non-browser clients and trusted
+//! web pages.
+//!
+//! A browser lets any page send requests to `127.0.0.1`. With DNS rebinding, a page whose name resolves to `127.0.0.1`
+//! can also read the responses. But a page cannot forge the `Origin` or `Host` header, so an open server checks both.
+//! Other clients send no `Origin` and can connect by IP address.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -16,28 +19,28 @@ use http::request::Parts;
 use http::{HeaderValue, Version};
 use serde::Deserialize;
 
-/// The origins of the setting `cors-origin`.
+/// The origins listed in the `cors-origin` setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct Origins(Vec<String>);
 
-/// What a front asks of every request.
+/// The host and origin rules that a worker applies to every request.
 #[derive(Debug)]
 pub(crate) struct Doorway {
-    /// Whether the host must be a name of this machine.
+    /// If true, the host must be an IP address, a `localhost` name or a listed host.
     checks_host: bool,
-    /// Whether a page must be of an origin that is let in.
+    /// If true, a request from a web page must have an allowed origin.
     checks_origin: bool,
-    /// Whether pages may read answers.
+    /// If true, responses carry CORS headers that let web pages read them.
     shares: bool,
     listed: Origins,
-    /// The host that was last let in, empty before there was one: nearly all requests have the same.
+    /// Cache of the last accepted host, initially empty. Nearly all requests have the same host.
     last_host: RefCell<String>,
 }
 
 impl Doorway {
-    /// A door that asks as an open server has to, unless the server `requires_tokens`. Names of hosts are only known where it
-    /// `is_loopback`.
+    /// Creates the policy. The origin is checked unless the server `requires_tokens`. The host is checked only if the
+    /// server also `is_loopback`, because its valid names are unknown otherwise.
     #[must_use]
     pub(crate) const fn new(requires_tokens: bool, is_loopback: bool, shares: bool, listed: Origins) -> Self {
         let last_host = RefCell::new(String::new());
@@ -50,18 +53,18 @@ impl Doorway {
         }
     }
 
-    /// Refuses who may not come in.
+    /// Checks the host and origin of a request.
     ///
     /// # Errors
-    /// 400 `bad_header`, 403 `permission_denied`; the text says what to set.
+    /// 400 `bad_header` or 403 `permission_denied`. The message names the setting to change.
     pub(crate) fn admit(&self, parts: &Parts) -> Result<(), ApiError> {
         let header = parts.headers.get(HOST);
         let has_repeats = parts.headers.len() > parts.headers.keys_len();
         if has_repeats && parts.headers.get_all(HOST).iter().nth(1).is_some() {
-            return Err(ApiError::new(Code::BadHeader, "the request has more than one header `host`: send one"));
+            return Err(ApiError::new(Code::BadHeader, "the request has more than one `host` header; send exactly one"));
         }
         if header.is_none() && parts.version == Version::HTTP_11 {
-            return Err(ApiError::new(Code::BadHeader, "an HTTP/1.1 request must have the header `host`"));
+            return Err(ApiError::new(Code::BadHeader, "an HTTP/1.1 request must have a `host` header"));
         }
         if !self.checks_origin {
             return Ok(());
@@ -79,7 +82,7 @@ impl Doorway {
         }
     }
 
-    /// The origin of the page that asks, when that may read the answer.
+    /// Returns the request's origin if CORS allows that origin to read the response.
     #[must_use]
     pub(crate) fn reader<'a>(&self, parts: &'a Parts) -> Option<&'a HeaderValue> {
         let origin = parts.headers.get(ORIGIN).filter(|_| self.shares)?;
@@ -137,7 +140,7 @@ impl FromStr for Origins {
     }
 }
 
-/// The host that a request with this `host` header is for, with its port.
+/// Returns the host of a request, including the port, from the URI or else from the `host` header.
 fn host_of<'a>(parts: &'a Parts, header: Option<&'a HeaderValue>) -> Option<&'a str> {
     match parts.uri.authority() {
         Some(authority) => Some(authority.as_str()),
@@ -145,7 +148,7 @@ fn host_of<'a>(parts: &'a Parts, header: Option<&'a HeaderValue>) -> Option<&'a 
     }
 }
 
-/// An origin as browsers write it.
+/// Validates that `origin` has the form that browsers send.
 fn checked(origin: &str) -> Result<String, String> {
     let is_origin = origin.split_once("://").is_some_and(|(scheme, host)| {
         !scheme.is_empty() && !host.is_empty() && host.bytes().all(|b| b.is_ascii_graphic() && !b"/?#@\\".contains(&b))
@@ -154,8 +157,8 @@ fn checked(origin: &str) -> Result<String, String> {
         return Ok(origin.to_owned());
     }
     Err(format!(
-        "`{origin}` is no origin: write it as browsers do, `https://app.example.org` or `http://192.0.2.7:3000`, without a path; \
-         `*` is any origin"
+        "invalid origin `{origin}`; use the form that browsers send, without a path, such as \
+         `https://app.example.org` or `http://192.0.2.7:3000`, or `*` for any origin"
     ))
 }
 
@@ -173,13 +176,14 @@ impl fmt::Display for Origins {
     }
 }
 
-/// Whether a host (with its port) is an address, or a name that browsers take to this machine and never ask the DNS for.
+/// Returns true if `host` (which may include a port) is an IP address, or a name that browsers resolve to this machine
+/// without DNS.
 fn is_of_this_machine(host: &str) -> bool {
     let name = without_port(host, false);
     name.parse::<Ipv4Addr>().is_ok() || address_v6(name).is_some() || is_localhost(name)
 }
 
-/// Whether a page comes from this machine.
+/// Returns true if `host` refers to the loopback interface.
 fn is_loopback(host: &str) -> bool {
     let name = without_port(host, false);
     name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
@@ -198,7 +202,7 @@ fn address_v6(name: &str) -> Option<Ipv6Addr> {
     name.strip_prefix('[')?.strip_suffix(']')?.parse().ok()
 }
 
-/// A host without its port; with `only_default`, without one that says nothing.
+/// Strips the port from `host`. With `only_default`, strips only an empty port, 80 or 443.
 fn without_port(host: &str, only_default: bool) -> &str {
     match host.rsplit_once(':') {
         Some((name, port))
@@ -215,8 +219,9 @@ fn without_port(host: &str, only_default: bool) -> &str {
 fn strange_host(host: &str) -> ApiError {
     let host: String = host.chars().take(SHOWN_CHARS_MAX).collect();
     let why = format!(
-        "a server that asks for no access tokens is not reached as `{host}`: use an IP address, `localhost` or a name that ends \
-         in `.localhost`; or let the server ask for tokens (--auth required); or name the page's origin in --cors-origin"
+        "host `{host}` is not allowed because this server does not require access tokens; use an IP address, \
+         `localhost` or a name that ends in `.localhost`, require tokens (--auth required), or add the page's \
+         origin to --cors-origin"
     );
     ApiError::new(Code::PermissionDenied, why)
 }
@@ -224,18 +229,18 @@ fn strange_host(host: &str) -> ApiError {
 fn strange_origin(origin: &HeaderValue) -> ApiError {
     let origin: String = origin.to_str().unwrap_or(UNREADABLE).chars().take(SHOWN_CHARS_MAX).collect();
     let why = format!(
-        "this server asks for no access tokens, so web pages of `{origin}` may not use it: name that origin in --cors-origin, or \
-         let the server ask for tokens (--auth required)"
+        "origin `{origin}` is not allowed because this server does not require access tokens; add the origin to \
+         --cors-origin, or require tokens (--auth required)"
     );
     ApiError::new(Code::PermissionDenied, why)
 }
 
 const ANY: &str = "*";
-/// Stands for a header that is no text: it is no host and no origin.
+/// Placeholder for a non-text header value. It matches no host or origin.
 const UNREADABLE: &str = "?";
-/// Of what a client sends, so much is shown to it.
+/// Maximum characters of a client's header that are echoed in an error.
 const SHOWN_CHARS_MAX: usize = 100;
-/// A longer host is looked at each time.
+/// Maximum length of a cached host. A longer host is checked every time.
 const HOST_BYTES_KEPT: usize = 256;
 
 #[cfg(test)]
@@ -316,7 +321,7 @@ mod tests {
         assert_eq!(page("box.example:8080", "http://box.example:8080"), 200);
         assert_eq!(page("box.example", "https://box.example:443"), 200);
         assert_eq!(page("box.example:8080", "http://box.example:8081"), 403);
-        assert_eq!(status(&door, &[("host", "box.example")]), 200, "its names are not known");
+        assert_eq!(status(&door, &[("host", "box.example")]), 200, "the server's names are unknown");
     }
 
     #[test]

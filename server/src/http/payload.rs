@@ -1,4 +1,4 @@
-//! The body of an answer: nothing, some bytes, or a session that is pulled piece by piece as the client takes them.
+//! The body of a response: empty, complete, or a session that is polled chunk by chunk as the client reads.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -14,44 +14,44 @@ use super::ledger::{Charge, Party, Purpose};
 use super::read_session::ReadSession;
 use super::watch::OpenRequest;
 
-/// The body of an answer. Dropped when the answer is finished or its client has gone.
+/// A response body. Dropped when the response is complete or the client has disconnected.
 pub(crate) struct Payload {
     kind: Kind,
-    /// The request this answers.
+    /// Keeps the request counted as open until the body is dropped.
     open: Option<OpenRequest>,
-    /// What its bytes are charged under, where they are there.
+    /// The memory charge for a complete body.
     charge: Option<Charge>,
 }
 
-/// What it is made of.
+/// The content of a response body.
 pub(crate) enum Kind {
-    /// No bytes (any more).
+    /// No bytes, or none remaining.
     Empty,
-    /// These bytes.
+    /// A complete body.
     Full(Bytes),
-    /// Acks, as appends become durable.
+    /// An append session, which yields acks as appends become durable.
     Append(Box<AppendSession>),
-    /// Records, as they come.
+    /// A read session, which yields records.
     Read(Box<ReadSession>),
-    /// Frames of another kind: messages and trailers of gRPC.
+    /// A gRPC body with messages and trailers.
     Framed(Pin<Box<dyn Body<Data = Chunk, Error = Infallible>>>),
 }
 
 impl Payload {
-    /// A body of this kind.
+    /// Creates a body with this content.
     #[must_use]
     pub(crate) const fn new(kind: Kind) -> Self {
         Self { kind, open: None, charge: None }
     }
 
-    /// Keeps `charge` until the bytes are sent. They wait for the client from now on.
+    /// Holds `charge` until the bytes are sent. The bytes count as waiting for the client from now on.
     pub(crate) fn keep(&mut self, mut charge: Charge) {
         charge.moved();
         self.charge = Some(charge);
     }
 
-    /// Charges whole bytes to `party` until they are sent, unless they are charged already. False when they may not be had:
-    /// small ones always may.
+    /// Charges a complete body to `budget_client` until it is sent, unless it is already charged. Returns false if the
+    /// memory is not available. Small bodies always succeed.
     #[must_use]
     pub(crate) fn charge(&mut self, party: &Rc<Party>) -> bool {
         let Kind::Full(bytes) = &self.kind else { return true };
@@ -67,13 +67,13 @@ impl Payload {
         true
     }
 
-    /// What it is made of.
+    /// Returns the content.
     #[must_use]
     pub(crate) const fn kind(&self) -> &Kind {
         &self.kind
     }
 
-    /// The same in other bytes.
+    /// Replaces the body with another encoding of it, and adjusts the charge.
     #[must_use]
     pub(crate) fn recoded(mut self, bytes: Bytes) -> Self {
         if let Some(charge) = &mut self.charge {
@@ -82,7 +82,7 @@ impl Payload {
         Self { kind: Kind::Full(bytes), ..self }
     }
 
-    /// The same, kept as the end of `open`.
+    /// Attaches the request guard, so that the request stays open until the body is dropped.
     #[must_use]
     pub(crate) fn of_request(mut self, open: OpenRequest) -> Self {
         self.open = Some(open);
@@ -99,7 +99,7 @@ impl Body for Payload {
         let piece = match kind {
             Kind::Empty => Poll::Ready(None),
             Kind::Full(bytes) => {
-                let charge = charge.take().expect("whole answers are charged before they are given away");
+                let charge = charge.take().expect("a complete body is charged before it is sent");
                 let chunk = Chunk::new(std::mem::take(bytes), charge);
                 *kind = Kind::Empty;
                 Poll::Ready(Some(chunk))
@@ -124,5 +124,5 @@ impl Body for Payload {
     }
 }
 
-/// Answers up to this are always given: a refusal would not be smaller by much.
+/// Responses up to this size are always sent, because an error response would not be much smaller.
 pub(crate) const SMALL_BYTES_MAX: usize = 2 << 10;

@@ -1,15 +1,15 @@
-//! Bytes on their way out, in pieces: what is small is copied together, what is large goes as it is.
+//! Output buffer that coalesces small writes and passes large ones through without a copy.
 
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-/// Parts below this are copied into one buffer: cheaper than a piece of their own.
+/// Writes below this size are copied into a shared buffer, which is cheaper than a separate chunk.
 const SMALL_BYTES_MAX: usize = 4096;
-/// A piece is at most this large, so that a slow client shows progress.
+/// Size at which output is split into chunks, so that a slow client's progress is visible.
 const PIECE_BYTES_MAX: usize = 256 << 10;
 
-/// A queue of bytes.
+/// A queue of output chunks.
 #[derive(Debug, Default)]
 pub(crate) struct Pieces {
     closed: VecDeque<Bytes>,
@@ -18,7 +18,7 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    /// Adds a copy of `bytes`.
+    /// Appends a copy of `bytes`.
     pub(crate) fn copy(&mut self, bytes: &[u8]) {
         self.open.extend_from_slice(bytes);
         self.len += bytes.len();
@@ -27,7 +27,7 @@ impl Pieces {
         }
     }
 
-    /// Adds `bytes`, without a copy if they are large.
+    /// Appends `bytes`, without a copy if they are large.
     pub(crate) fn put(&mut self, mut bytes: Bytes) {
         if bytes.len() < SMALL_BYTES_MAX {
             self.copy(&bytes);
@@ -41,13 +41,13 @@ impl Pieces {
         self.closed.push_back(bytes);
     }
 
-    /// Bytes in the queue.
+    /// Returns the number of queued bytes.
     #[must_use]
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
 
-    /// The next piece.
+    /// Removes and returns the next chunk.
     pub(crate) fn pop(&mut self) -> Option<Bytes> {
         if self.closed.is_empty() {
             self.close();

@@ -1,4 +1,4 @@
-//! GET records and GET tail: one answer, or the opening of a session (s2-wire.md 1.10, 2.6, 3, 4.5-4.7).
+//! Read handlers: check tail, unary reads and the start of read sessions (docs/reference/s2-compatibility.md).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,31 +34,31 @@ use crate::route;
 use crate::router::{not_deleting, stream_spec};
 use crate::store::unexpected;
 
-/// GET `/streams/{stream}/records/tail`.
+/// Handles GET `/streams/{stream}/records/tail`.
 ///
 /// # Errors
-/// As the spec says.
+/// The check-tail errors of the S2 API.
 pub(crate) async fn check_tail(caller: Caller<'_>, basin: &BasinInfo, stream: StreamName) -> Result<Answer, ApiError> {
     let tail = caller.check_tail(basin, stream).await?;
     Ok(answer::json(StatusCode::OK, json::tail_response(tail)))
 }
 
-/// What a read was opened with.
+/// A read whose start position has been resolved.
 pub(crate) struct Opened {
     shard: ShardId,
     target: Target,
     query: ReadQuery,
     limits: ReadLimits,
-    /// For a stream with a cipher.
+    /// Set if the stream is encrypted.
     sealer: Option<Sealer>,
-    /// The first answer, and what is set aside for it.
+    /// The memory reserved for the first reply, and that reply.
     first: (Charge, ReadReply),
 }
 
-/// GET `/streams/{stream}/records`. Returns the row of the metrics beside the answer.
+/// Handles GET `/streams/{stream}/records`. Returns the metrics row and the response.
 ///
 /// # Errors
-/// As the spec says; once a session is open its errors are part of its body.
+/// The read errors of the S2 API. Once a session is open, its errors are sent in the response body.
 pub(crate) async fn read(
     front: &Rc<Front>,
     connection: &Rc<Connection>,
@@ -69,7 +69,7 @@ pub(crate) async fn read(
 ) -> Result<(usize, Answer), ApiError> {
     let headers = &parts.headers;
     let caller = Caller { back: &front.back, access };
-    // It is about JSON.
+    // Parsed lazily, because `s2-format` applies only to JSON.
     let format = || negotiate::format(header(headers, &S2_FORMAT));
     let query = ReadQuery::parse(parts.uri.query().unwrap_or_default())?;
     let kind = negotiate::read_kind(header(headers, http::header::CONTENT_TYPE), header(headers, http::header::ACCEPT));
@@ -80,7 +80,7 @@ pub(crate) async fn read(
             let opened = open(caller, headers, basin, stream, query.unary(), (&party, Purpose::Reads)).await?;
             front.back.meters.basin((basin.id, &basin.name), Meter::READ_UNARY, 1);
             let answer = unary(caller, opened, wire, format).await?;
-            // It may have waited for a minute.
+            // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
             return Ok((7, answer));
         }
@@ -102,7 +102,7 @@ pub(crate) async fn read(
     Ok((route::READ_SESSION_ROW, answer::streaming(content_type, Kind::Read(Box::new(session)))))
 }
 
-/// The session of a read that was opened.
+/// Creates the session for an opened read.
 pub(crate) fn session(
     (front, access): (&Rc<Front>, &Access),
     connection: &Connection,
@@ -112,7 +112,7 @@ pub(crate) fn session(
 ) -> ReadSession {
     let wait = match opened.query.wait_secs {
         Some(secs) if secs > 0 => Wait::For(Duration::from_secs(secs.into())),
-        // Without limits and without a wait a read follows for ever; with `wait=0` it ends at the tail.
+        // A read without limits and without `wait` follows indefinitely. With `wait=0` it ends at the tail.
         None if opened.query.may_follow() => Wait::Forever,
         Some(_) | None => Wait::Never,
     };
@@ -132,10 +132,10 @@ pub(crate) fn session(
     ReadSession::new(front, basin, place, cursor, opened.sealer, wire)
 }
 
-/// Resolves the start: after this the answer is 200.
+/// Resolves the start position and fetches the first reply. If this succeeds, the response is 200.
 ///
 /// # Errors
-/// As the spec says.
+/// The read errors of the S2 API.
 pub(crate) async fn open(
     caller: Caller<'_>,
     headers: &HeaderMap,
@@ -162,7 +162,7 @@ pub(crate) async fn open(
         query::ReadStart::Timestamp(timestamp) => ReadStart::Timestamp(timestamp),
         query::ReadStart::TailOffset(offset) => ReadStart::TailOffset(offset),
     };
-    // Who wants nothing gets nothing, even from beyond the tail.
+    // A read of zero records returns an empty result, even if it starts beyond the tail.
     let clamp = query.clamp || query.wants_nothing();
     let may_follow = query.may_follow() || query.wants_nothing();
     let read = Read { target: target.clone(), create, start, clamp, may_follow, goes_on: false, limits };
@@ -178,7 +178,7 @@ pub(crate) async fn open(
     Ok(Opened { shard, target, query, limits, sealer, first: (charge, first) })
 }
 
-/// Where a stream with a cipher ends is told only to those who have a key for it.
+/// Checks the encryption key before an error reveals the tail of an encrypted stream.
 async fn key_comes_first(
     caller: Caller<'_>,
     headers: &HeaderMap,
@@ -200,31 +200,31 @@ fn read_reply(reply: Reply) -> ReadReply {
     read
 }
 
-/// What a single read found.
+/// The result of a unary read.
 pub(crate) struct Found {
-    /// Records, opened; none when there are none within the limits, or none in time.
+    /// The decrypted records, or `None` if there were none within the limits or the wait time.
     pub(crate) batch: Option<ReadBatch>,
-    /// The tail, when the records were waited for.
+    /// The tail, if the read waited for the records.
     pub(crate) tail: Option<Position>,
-    /// The tail, when the read got there and found nothing.
+    /// The tail, if the read reached it without finding records.
     pub(crate) nothing_before: Option<Position>,
-    /// What the records are charged under.
+    /// The memory charge for the records.
     pub(crate) charge: Charge,
 }
 
-/// One batch, as soon as there is one or the wait is over; it is metered.
+/// Returns one batch as soon as it is available or the wait expires, and meters it.
 ///
 /// # Errors
-/// As the spec says.
+/// The read errors of the S2 API.
 pub(crate) async fn first_batch(caller: Caller<'_>, opened: Opened) -> Result<Found, ApiError> {
     let back = caller.back;
     let Opened { shard, target, query, limits, sealer, first: (mut charge, first) } = opened;
     let wait = Duration::from_secs(query.wait_secs.unwrap_or(0).into());
-    // Whoever waits needs no memory for that.
+    // Release the unused reservation, which a waiting read does not need.
     charge.settle(reply_bytes(&first));
     let waited = async {
         let (mut reply, mut has_waited) = (first, false);
-        // Each turn gets further; a chunk may be empty when all it covered was trimmed meanwhile.
+        // Each iteration advances. A reply may be empty if its whole range was trimmed in the meantime.
         while reply.batches.is_empty() && !reply.done && !query.wants_nothing() {
             let at = reply.next_seq_num;
             let is_at_tail = at >= reply.tail.seq_num;
@@ -238,7 +238,7 @@ pub(crate) async fn first_batch(caller: Caller<'_>, opened: Opened) -> Result<Fo
                 if charge.grow(reply_bytes(&reply)) {
                     continue;
                 }
-                // There is no memory for it now: it is dropped, and read again when there is.
+                // No memory is available for the reply. Drop it, and read the records again once there is.
             }
             let party = Rc::clone(charge.party());
             charge.join(party.charge_soon(charge.purpose(), BATCH_BYTES_MAX).await?);
@@ -252,7 +252,7 @@ pub(crate) async fn first_batch(caller: Caller<'_>, opened: Opened) -> Result<Fo
     let (reply, has_waited, nothing_before) = if wait.is_zero() {
         waited.await?
     } else {
-        // Nobody waits for what a server that stops will not get.
+        // End the wait when draining starts, because this server will accept no more records.
         match back.ending.before(Phase::Draining, tokio::time::timeout(wait, waited)).await {
             Some(Ok(read)) => read?,
             Some(Err(_)) => (None, false, None),
@@ -275,8 +275,10 @@ pub(crate) async fn first_batch(caller: Caller<'_>, opened: Opened) -> Result<Fo
     Ok(Found { batch, tail, nothing_before, charge })
 }
 
-/// The batch of a reply with what follows it within the limits, and the tail: that may lie elsewhere on the disk, or in the tier. What is not there in
-/// a moment is for the next read, and so is what lies behind a gap.
+/// Extends the batch of a reply with the following records, up to the limits, and returns it with the tail.
+///
+/// The following records may be elsewhere on disk or in the tier. Records that are not available within
+/// `FILL_TIME_MAX`, or that follow a gap, are left for the next read.
 async fn complete(
     caller: Caller<'_>,
     (shard, target): (ShardId, &Target),
@@ -318,14 +320,14 @@ async fn unary(
 ) -> Result<Answer, ApiError> {
     let Found { batch, tail, nothing_before: _, mut charge } = first_batch(caller, opened).await?;
     let (body, is_stored) = encode(batch, tail, wire, format)?;
-    // Stored bytes weigh what they pin.
+    // A body that shares the shard's buffers is charged for all the memory that it pins.
     charge.settle(if is_stored { charge.bytes().max(body.len()) } else { body.len() });
     let mut answer = answer::full(StatusCode::OK, wire.content_type(), body);
     answer.body_mut().keep(charge);
     Ok(answer)
 }
 
-/// The body, and whether it is in the memory of the shard.
+/// Encodes a unary read response. Also returns true if the body shares the shard's buffers.
 fn encode(
     batch: Option<ReadBatch>,
     tail: Option<Position>,
@@ -354,5 +356,5 @@ fn concat(runs: &[Bytes], tail: Option<Position>) -> Bytes {
     out.freeze()
 }
 
-/// So long a single read looks for more, once it has something.
+/// Time that a unary read spends fetching more records once it has some.
 const COMPLETE_TIME_MAX: Duration = Duration::from_millis(300);

@@ -1,8 +1,7 @@
-//! The body of a reading session: what its cursor yields, as s2s frames, server-sent events or gRPC messages
-//! (s2-wire.md 2.6, 3, 5.4).
+//! The response body of a read session. Encodes the cursor's output as s2s frames, server-sent events or gRPC messages.
 //!
-//! Bounded: it holds one chunk that is being sent and one that is fetched ahead, and is polled only as fast as its
-//! client takes what it gives.
+//! Memory is bounded: a session holds one reply that is being sent and one that is prefetched, and it is polled only as
+//! fast as the client reads.
 
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -28,10 +27,10 @@ use crate::encryption::Sealer;
 use crate::meters::Meter;
 use crate::phase::Phase;
 
-/// Once this much is ready to be sent, nothing more is encoded.
+/// Encoding pauses once this many bytes are ready to send.
 const READY_BYTES_MAX: usize = 128 << 10;
 
-/// A session that reads.
+/// An open read session.
 pub(crate) struct ReadSession {
     front: Rc<Front>,
     basin: (BasinId, BasinName),
@@ -42,36 +41,36 @@ pub(crate) struct ReadSession {
     sealer: Option<Sealer>,
     wire: Wire,
     pieces: Pieces,
-    /// For `pieces`.
+    /// Memory charge for `buffer`.
     held: Charge,
     over: bool,
-    /// The error that has ended it.
+    /// The error that ended the session.
     ended: Option<ApiError>,
     told_to_reconnect: bool,
 }
 
-/// How a session looks on the wire.
+/// The wire format of a read session.
 pub(crate) enum Wire {
-    /// Frames.
+    /// s2s frames.
     S2s(Compression, Compressor),
-    /// Server-sent events, and how much was delivered.
+    /// Server-sent events, with the delivery progress so far.
     Sse(Format, EventId),
     /// Messages of `ReadSession`.
     Grpc(Responses),
 }
 
-/// What is kept for the messages of a `ReadSession`.
+/// Encoder state of a gRPC `ReadSession`.
 pub(crate) struct Responses {
-    /// How they are compressed.
+    /// Compressor for the messages.
     pub(crate) compressor: Compressor,
-    /// Whether the client wants to hear that nothing is new.
+    /// True if the client requested heartbeats.
     pub(crate) heartbeats: bool,
-    /// Whether any record was sent.
+    /// True once any record has been sent.
     pub(crate) has_records: bool,
 }
 
 impl ReadSession {
-    /// A session from where `cursor` is.
+    /// Creates a session that starts at the position of `cursor`.
     #[must_use]
     pub(crate) fn new(
         front: &Rc<Front>,
@@ -97,7 +96,7 @@ impl ReadSession {
         }
     }
 
-    /// The next bytes of the body.
+    /// Polls for the next chunk of the response body.
     pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Chunk>> {
         self.place.polled(cx);
         self.held.is_ours();
@@ -116,18 +115,18 @@ impl ReadSession {
             }
         }
         let ready_bytes = self.pieces.len();
-        // Whatever was coded anew pins nothing.
+        // Re-encoded data does not pin the shard's buffers.
         self.held.settle(if self.passes_on() { ready_bytes.max(self.held.bytes()) } else { ready_bytes });
         match self.pieces.pop() {
             Some(piece) => {
                 self.place.gave();
-                // What is ready weighs what it pins: each piece its part of that.
+                // Each chunk takes a proportional part of the charge for the pinned memory.
                 let bytes = self.held.bytes() * piece.len() / ready_bytes;
                 let mut charge = self.held.split(bytes);
                 if piece.len() < CHUNK_BYTES {
                     charge.settle(bytes + CHUNK_BYTES);
                 }
-                // Until it asks again it is the client that makes us wait.
+                // Until the next poll, the session waits for the client.
                 self.held.moved();
                 self.cursor.held().moved();
                 Poll::Ready(Some(Chunk::new(piece, charge)))
@@ -137,12 +136,12 @@ impl ReadSession {
         }
     }
 
-    /// Whether records go to the client as they are in the memory of their shard.
+    /// Returns true if records are sent directly from the shard's buffers.
     const fn passes_on(&self) -> bool {
         matches!(self.wire, Wire::S2s(Compression::None, _)) && self.sealer.is_none()
     }
 
-    /// Heartbeats let it be called in every minute.
+    /// Meters one streaming read operation per minute. Heartbeats ensure that this runs every minute.
     fn count_minute(&mut self) {
         let minute = self.front.back.meters.minute();
         if std::mem::replace(&mut self.counted_minute, minute) != minute {
@@ -187,7 +186,7 @@ impl ReadSession {
                     Wire::S2s(..) => {}
                     Wire::Sse(..) => self.pieces.copy(sse::DONE.as_bytes()),
                     Wire::Grpc(responses) => {
-                        // Who got nothing is told where the stream goes on.
+                        // A client that received no records gets the tail instead.
                         if let (false, Some(tail)) = (responses.has_records, self.cursor.reached_tail()) {
                             self.pieces.put(grpc::tail_response(tail).framed(&mut responses.compressor).into());
                         }
@@ -226,7 +225,7 @@ impl ReadSession {
                 match sse::batch(&runs, tail, *format, delivered) {
                     Ok(event) => self.pieces.put(event.into()),
                     Err(failure) => {
-                        tracing::error!("a stored batch cannot be decoded: {failure:?}");
+                        tracing::error!(error = ?failure, "cannot decode a stored batch");
                         self.fail(&failure.into());
                     }
                 }
@@ -265,21 +264,21 @@ impl ReadSession {
         match self.wire {
             Wire::S2s(..) => self.pieces.put(s2s::terminal(&shown)),
             Wire::Sse(..) => self.pieces.copy(sse::error(&shown).as_bytes()),
-            // It comes in trailers.
+            // gRPC sends the error in trailers.
             Wire::Grpc(_) => {}
         }
         self.ended = Some(error.clone());
     }
 
-    /// The error that has ended the session.
+    /// Takes the error that ended the session, if any.
     pub(crate) fn take_ended(&mut self) -> Option<ApiError> {
         self.ended.take()
     }
 }
 
-/// A stored batch cannot be decoded.
+/// Logs and returns the error for a stored batch that cannot be decoded.
 pub(crate) fn grpc_damage() -> ApiError {
-    let what = "a stored batch cannot be decoded";
+    let what = "cannot decode a stored batch";
     tracing::error!("{what}");
     Failure::Corrupt(what.into()).into()
 }

@@ -1,8 +1,8 @@
-//! Large sends of a front take turns: between two of them it looks at what has come in, so that an append does not wait for all
-//! who read.
+//! Fair scheduling of large socket writes on a worker.
 //!
-//! The kernel takes more than a megabyte at once for a client that reads. With a hundred of them ready, whoever asked for
-//! something next waited 40 ms.
+//! Large writes take turns, and the worker polls its sockets between two turns, so that an append does not wait for
+//! every reader. The kernel accepts more than a megabyte per write for a fast client. Without turns, a hundred ready
+//! readers delayed the next request by 40 ms.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -13,43 +13,43 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore};
 
-/// Up to here nobody waits for a turn, in bytes: acknowledgements, and records as they come.
+/// Writes up to this size need no turn, in bytes. This covers acks and live records.
 const SMALL_BYTES_MAX: usize = 8 << 10;
-/// What is sent in one turn, in bytes.
+/// Maximum bytes sent per turn.
 const TURN_BYTES_MAX: usize = 256 << 10;
 
-/// Whose turn it is to send, on one front.
+/// Grants turns for large writes on one worker.
 pub(crate) struct SendTurns {
-    /// One permit, which is gone until the front has looked at its sockets again.
+    /// A single permit, which is returned after the worker has polled its sockets.
     free: Arc<Semaphore>,
-    /// How often it has.
+    /// Number of the current turn.
     number: Cell<u64>,
     taken: Notify,
 }
 
-/// What a connection may send.
+/// A connection's allowance for large writes.
 #[derive(Default)]
 pub(super) struct Turn {
-    /// Where it waits for the next one.
+    /// The pending acquisition of the next turn.
     waiting: Option<Pin<Box<Waiting>>>,
-    /// The last one that it had, and what is left of that.
+    /// The number of the connection's last turn, and the bytes that remain of it.
     last: (u64, usize),
 }
 
 type Waiting = dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>>;
 
 impl SendTurns {
-    /// Nobody sends yet.
+    /// Creates a scheduler with the first turn available.
     #[must_use]
     pub(crate) fn new() -> Self {
         Self { free: Arc::new(Semaphore::new(1)), number: Cell::new(1), taken: Notify::new() }
     }
 
-    /// Gives the next turn when the front has looked at its sockets, for ever.
+    /// Grants the next turn each time the worker has polled its sockets. Never returns.
     pub(crate) async fn keep(&self) {
         loop {
             self.taken.notified().await;
-            // The runtime wakes who yields behind its next look at the sockets.
+            // Tokio wakes a yielding task after its next I/O poll.
             tokio::task::yield_now().await;
             self.number.set(self.number.get() + 1);
             self.free.add_permits(1);
@@ -58,7 +58,7 @@ impl SendTurns {
 }
 
 impl Turn {
-    /// Ready when some of so many bytes may be sent: how many.
+    /// Polls for permission to write `bytes`. Returns the number of bytes that may be written.
     pub(super) fn poll(&mut self, turns: &SendTurns, bytes: usize, cx: &mut Context<'_>) -> Poll<usize> {
         if bytes <= SMALL_BYTES_MAX {
             self.leave();
@@ -75,18 +75,18 @@ impl Turn {
         Poll::Ready(bytes.min(self.last.1))
     }
 
-    /// Waits no more: a turn that is given to somebody who does not come is nobody's.
+    /// Stops waiting for a turn. A turn granted to a connection that never uses it would block all others.
     pub(super) fn leave(&mut self) {
         self.waiting = None;
     }
 
-    /// So many bytes were sent.
+    /// Records that `bytes` were written.
     pub(super) const fn used(&mut self, bytes: usize) {
         self.last.1 = self.last.1.saturating_sub(bytes);
     }
 }
 
-/// The first of `bufs` that have no more than `bytes` together, or a part of the first one.
+/// Limits a vectored write to `bytes`: returns the leading buffers that fit, or a prefix of the first one.
 pub(super) fn cut<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> Cut<'a> {
     let mut left = bytes;
     let fits = |buf: &&IoSlice<'_>| {
@@ -100,7 +100,7 @@ pub(super) fn cut<'a>(bufs: &'a [IoSlice<'a>], bytes: usize) -> Cut<'a> {
     }
 }
 
-/// What is sent at once.
+/// The data for one write call.
 #[derive(Debug)]
 pub(super) enum Cut<'a> {
     Whole(&'a [IoSlice<'a>]),
@@ -123,11 +123,11 @@ mod tests {
         let (mut first, mut second) = (Turn::default(), Turn::default());
         assert_eq!(first.poll(&turns, LARGE, cx), Poll::Ready(TURN_BYTES_MAX));
         first.used(TURN_BYTES_MAX - 100);
-        assert_eq!(first.poll(&turns, LARGE, cx), Poll::Ready(100), "the same turn goes on");
+        assert_eq!(first.poll(&turns, LARGE, cx), Poll::Ready(100), "the same turn continues");
         first.used(100);
         assert!(first.poll(&turns, LARGE, cx).is_pending() && second.poll(&turns, LARGE, cx).is_pending());
         assert_eq!(second.poll(&turns, 100, cx), Poll::Ready(100));
-        assert!(second.waiting.is_none(), "it has something else to send");
+        assert!(second.waiting.is_none(), "a small write cancels the wait");
 
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime.block_on(async {
@@ -137,7 +137,7 @@ mod tests {
                 }
             };
             tokio::select! {
-                () = turns.keep() => panic!("it never ends"),
+                () = turns.keep() => panic!("the scheduler never returns"),
                 () = both => {}
             }
         });

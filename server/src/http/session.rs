@@ -1,4 +1,5 @@
-//! The open sessions of a front: counted, bounded, woken for a drain, and cut when their client takes nothing.
+//! Registry of a worker's open sessions. It enforces the session limit, wakes sessions for shutdown and token expiry,
+//! and closes connections whose clients stop reading.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use crate::access::Access;
 use crate::admission::{Seat, Subject};
 use crate::metrics::FrontMetrics;
 
-/// The sessions of a front.
+/// The open sessions of a worker.
 pub(crate) struct Sessions {
     max: usize,
     next_id: Cell<u64>,
@@ -24,39 +25,39 @@ pub(crate) struct Sessions {
 struct Session {
     connection: Rc<Connection>,
     waker: RefCell<Option<Waker>>,
-    /// Since when the last piece waits to be taken, on the clock of [`Watch::seconds`].
+    /// Time at which the last chunk was yielded, until the next poll. Uses the clock of [`ConnectionMonitor::seconds`].
     gave_at: Cell<Option<u32>>,
-    /// When its token expires, in milliseconds since the Unix epoch.
+    /// Expiry time of the session's token, in milliseconds since the Unix epoch.
     expires_at_ms: Cell<Option<u64>>,
 }
 
-/// A place among the sessions, given back on drop.
+/// A session's entry in the registry. Released on drop.
 pub(crate) struct Place {
     sessions: Rc<Sessions>,
     watch: Rc<Watch>,
     id: u64,
     session: Rc<Session>,
-    /// Of who has opened it.
+    /// The permissions of the client that opened the session.
     access: Access,
-    /// Its place within the limits of token, basin and stream.
+    /// The permit for the session limits of token, basin and stream.
     seat: Option<Seat>,
 }
 
 impl Sessions {
-    /// Room for `max` sessions.
+    /// Creates a registry for at most `max` sessions.
     #[must_use]
     pub(crate) fn new(max: usize, metrics: Arc<FrontMetrics>) -> Self {
         Self { max, next_id: Cell::new(0), open: RefCell::default(), metrics }
     }
 
-    /// Takes a place.
+    /// Registers a new session.
     ///
     /// # Errors
-    /// 429 `rate_limited` when there is none: nothing has happened, the client may try again.
+    /// 429 `rate_limited` if the worker is at its limit. The client may retry.
     pub(crate) fn enter(self: &Rc<Self>, watch: &Rc<Watch>, connection: &Rc<Connection>) -> Result<Place, ApiError> {
         if self.open.borrow().len() >= self.max {
             let error =
-                ApiError::new(Code::RateLimited, format!("too many open sessions: at most {} per front", self.max));
+                ApiError::new(Code::RateLimited, format!("too many open sessions: at most {} per worker", self.max));
             return Err(ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..error });
         }
         let id = self.next_id.get();
@@ -86,7 +87,7 @@ impl Sessions {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Cuts the connections of clients that did not take the last piece in time.
+    /// Closes the connections of clients that did not read their last chunk in time.
     pub(crate) fn sweep(&self, watch: &Watch, now: u32) {
         let stalled = |s: &&Rc<Session>| s.gave_at.get().is_some_and(|at| now.saturating_sub(at) > WRITE_SECS_MAX);
         let connections: Vec<_> =
@@ -104,40 +105,40 @@ impl Place {
         self
     }
 
-    /// Counts the session within the limits of its names.
+    /// Attaches the permit for the session limits.
     #[must_use]
     pub(crate) fn seated(mut self, seat: Seat) -> Self {
         self.seat = Some(seat);
         self
     }
 
-    /// Gives its seat back, before it takes another one.
+    /// Releases the permit, so that another can be acquired.
     pub(crate) fn stand_up(&mut self) {
         self.seat = None;
     }
 
-    /// An error as its client may see it.
+    /// Returns `error` with the token's stream prefix removed.
     pub(crate) fn shown(&self, error: &ApiError) -> ApiError {
         let mut shown = error.clone();
         self.access.error_out(&mut shown);
         shown
     }
 
-    /// What the session's batches are limited by. Whoever opens a session of a stream takes a seat first.
+    /// Returns the rate limit keys of the session. A permit must be attached.
     #[must_use]
     pub(crate) fn subject(&self) -> Subject {
-        self.seat.as_ref().expect("a session that appends is counted within the limits of its names").subject()
+        self.seat.as_ref().expect("an append session has a permit").subject()
     }
 
-    /// Whether the session's token still stands.
+    /// Checks that the session's token is still valid.
     ///
     /// # Errors
-    /// As [`Access::check`].
+    /// See [`Access::check`].
     pub(crate) fn check(&self) -> Result<(), ApiError> {
         Ok(self.access.check()?)
     }
 
-    /// The session's body is being polled: whatever it gave before was taken.
+    /// Records a poll of the session's body, which means that the previous chunk was consumed.
     pub(crate) fn polled(&self, cx: &Context<'_>) {
         self.session.gave_at.set(None);
         match &mut *self.session.waker.borrow_mut() {
@@ -146,7 +147,7 @@ impl Place {
         }
     }
 
-    /// The session's body gave a piece and wants to be asked for more.
+    /// Records that the session's body yielded a chunk, and starts the write timeout.
     pub(crate) fn gave(&self) {
         self.session.gave_at.set(Some(self.watch.seconds()));
     }
@@ -159,5 +160,5 @@ impl Drop for Place {
     }
 }
 
-/// What a client is told to wait when there is no place.
+/// Retry delay that is sent to a client when the session limit is reached.
 const RETRY_AFTER_MS: u32 = 1000;

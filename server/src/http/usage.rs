@@ -1,4 +1,4 @@
-//! Metric sets, from the meters (s2-wire.md 9.4).
+//! S2's metric sets, computed from the usage meters.
 
 use std::num::NonZeroU32;
 
@@ -14,16 +14,16 @@ use crate::meters::query::{Question, Series, Wanted};
 use crate::meters::{Meter, storage};
 use crate::resource::{Back, Caller};
 
-/// A set of the account.
+/// Returns a metric set of the account.
 ///
 /// # Errors
-/// As [`UsageQuery::parse`] and the meters say; so do the others here.
+/// This and the following functions return the errors of [`UsageQuery::parse`] and of the usage query.
 pub(crate) async fn account(Caller { back, access }: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<AccountSet>::parse(query, now_s())?;
     match query.set {
         AccountSet::ActiveBasins => {
             let basins = back.asker.ask(question(&query, None, Wanted::Basins)).await?.into_basins();
-            // Names out of a token's scope are not told.
+            // Omit basins outside the token's scope.
             let is_shown = |basin: &BasinName| {
                 access.permit(Operation::AccountMetrics, On { basin: Some(basin), ..On::default() }).is_ok()
             };
@@ -31,7 +31,7 @@ pub(crate) async fn account(Caller { back, access }: Caller<'_>, query: &str) ->
             Ok(vec![Metric::Label { name: "active_basins", values }])
         }
         AccountSet::AccountOps => operations(back, &query, Scope::Account).await,
-        // Nobody is billed for a server of their own.
+        // A self-hosted server has no billing.
         AccountSet::EstimatedBillableUsage => {
             let interval = query.interval;
             Ok(vec![Metric::Accumulation { name: "total", unit: Unit::Usd, interval, values: Vec::new() }])
@@ -39,7 +39,8 @@ pub(crate) async fn account(Caller { back, access }: Caller<'_>, query: &str) ->
     }
 }
 
-/// A set of a basin. One that never was has none, and no error either: it may have been, before it was deleted.
+/// Returns a metric set of a basin. An unknown basin yields empty metrics, not an error, because it may have been
+/// deleted.
 pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
     let (back, scope) = (caller.back, Scope::Basin(name.clone()));
@@ -66,7 +67,8 @@ pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> R
     Ok(rows.iter().map(|(name, unit, meter)| accumulation(&series, name, *unit, query.interval, *meter)).collect())
 }
 
-/// A set of a stream. What was stored in the past is not kept: there is a point for now at most.
+/// Returns a metric set of a stream. No storage history is kept per stream, so there is at most one point, for the
+/// current minute.
 pub(crate) async fn stream(
     caller: Caller<'_>,
     basin: &BasinName,
@@ -83,7 +85,7 @@ pub(crate) async fn stream(
             if let Some(basin) = back.router.basins().get(basin).filter(|_| wanted.minutes().contains(&minute)) {
                 match storage::of_stream(caller.store(), &back.router, &basin, stream).await {
                     Ok(bytes) => points.push((minute * 60, bytes)),
-                    // As for basins, no error: it may have been.
+                    // As for basins, a missing stream is not an error, because it may have been deleted.
                     Err(Failure::Rejected(_)) => {}
                     Err(failure) => return Err(failure.into()),
                 }
@@ -93,7 +95,7 @@ pub(crate) async fn stream(
     }
 }
 
-/// What was written down for each hour; for the one of now, what is stored now if that is more.
+/// Returns the recorded hourly storage of a basin. The current hour uses the live size if that is larger.
 async fn stored_of_basin(
     caller: Caller<'_>,
     name: BasinName,
@@ -115,7 +117,7 @@ fn stored_gauge(points: Vec<(u32, u64)>) -> Metric {
     Metric::Gauge { name: "metered_size", unit: Unit::Bytes, values: floats(points) }
 }
 
-/// A series for each operation that was asked for at all.
+/// Returns one series for each operation that was used in the range.
 async fn operations<S: MetricSet>(back: &Back, query: &UsageQuery<S>, scope: Scope) -> Result<Vec<Metric>, ApiError> {
     let wanted = Wanted::Meters(Meter::operations().collect());
     let series = back.asker.ask(question(query, Some(scope), wanted)).await?;
@@ -124,7 +126,7 @@ async fn operations<S: MetricSet>(back: &Back, query: &UsageQuery<S>, scope: Sco
 }
 
 fn question<S: MetricSet>(query: &UsageQuery<S>, scope: Option<Scope>, wanted: Wanted) -> Question {
-    let step_s = NonZeroU32::new(query.interval.secs()).expect("an interval has seconds");
+    let step_s = NonZeroU32::new(query.interval.secs()).expect("an interval is at least one second");
     Question { scope, wanted, start_s: query.start_s, end_s: query.end_s, step_s }
 }
 
@@ -132,12 +134,12 @@ fn accumulation(series: &Series, name: &'static str, unit: Unit, interval: Inter
     Metric::Accumulation { name, unit, interval, values: floats(series.points(meter)) }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "the wire has f64, which is exact up to 2^53")]
+#[expect(clippy::cast_precision_loss, reason = "the API uses f64, which is exact up to 2^53")]
 fn floats(points: Vec<(u32, u64)>) -> Vec<(u32, f64)> {
     points.into_iter().map(|(at_s, n)| (at_s, n as f64)).collect()
 }
 
 fn now_s() -> u32 {
-    // The end of the minute of now: ranges are checked with a minute to spare.
+    // Use the end of the current minute, so that range checks have up to a minute of slack.
     minute_now().saturating_mul(60).saturating_add(59)
 }

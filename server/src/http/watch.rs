@@ -1,7 +1,8 @@
-//! Watches connections for clients that stand still, without a timer per connection or request.
+//! Connection tracking and timeouts, without a timer per connection or request.
 //!
-//! A connection notes the front's coarse clock (1 s) as it reads and writes; one sweep per second looks for those
-//! beyond their time and cuts them. Sessions may be silent for ever; TCP keep-alive finds their dead peers.
+//! Each connection records the worker's coarse clock (1 s resolution) when it reads and writes. One scan per second
+//! closes the connections that have exceeded a timeout. Sessions may stay idle indefinitely; TCP keepalive detects
+//! their dead clients.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,31 +26,32 @@ use crate::meters::front::CountedMinutes;
 use crate::metrics::FrontMetrics;
 use crate::phase::Phase;
 
-/// From the first byte of a request head to its last, and from accepting a connection to its first request, in seconds.
-/// Whatever else comes meanwhile does not extend it.
+/// Timeout for a request head from its first byte, and for the first request from the accept, in seconds. Other traffic
+/// does not extend it.
 const HEAD_SECS_MAX: u32 = 10;
-/// Between two pieces of a unary request's body, in seconds.
+/// Timeout between two chunks of a unary request body, in seconds.
 const BODY_SECS_MAX: u32 = 30;
-/// A client that takes nothing although there is something to send is cut after this many seconds.
+/// Timeout for a client that reads nothing while there is data to send, in seconds.
 pub(crate) const WRITE_SECS_MAX: u32 = 60;
-/// Between two requests on an HTTP/1.1 connection; clients keep theirs for 90 s.
+/// Idle timeout between HTTP/1.1 requests, in seconds. Clients keep idle connections for 90 s.
 const IDLE_SECS_MAX: u32 = 180;
-/// Without any byte (not even a ping) on an HTTP/2 connection without open streams.
+/// Idle timeout of an HTTP/2 connection without open streams, in seconds. Any byte, even a ping, resets it.
 const IDLE_H2_SECS_MAX: u32 = 600;
-/// Between two lines in the log about clients that flood, in seconds.
+/// Minimum interval between log lines about frame floods, in seconds.
 const FLOOD_LINE_SECS: u32 = 10;
-/// Between two lines about connections that are cut because memory is full, in seconds.
+/// Minimum interval between log lines about memory evictions, in seconds.
 const RELIEF_LINE_SECS: u32 = 10;
-/// HTTP/2 frames that one connection may bring before others have a turn.
+/// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
 const TURN_FRAMES_MAX: u32 = 256;
-/// Between two looks at who holds the most, so that an attack cannot keep the front busy with that.
+/// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
 const RELIEF_PAUSE: Duration = Duration::from_millis(50);
-/// What belongs to the head of a request may come for this long behind it.
+/// Grace period after a request head in which related frames may still arrive.
 const QUIET_AFTER: Duration = Duration::from_millis(500);
-/// And then nothing for this long. Clients that do not insist send their body after a second.
+/// Silence after the grace period that indicates a client waiting for `100 Continue`. Clients that do not insist on it
+/// send their body after a second.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 
-/// The connections of a front.
+/// Tracks the connections of a worker and enforces their timeouts.
 pub(crate) struct Watch {
     seconds: Cell<u32>,
     next_id: Cell<u64>,
@@ -58,52 +60,52 @@ pub(crate) struct Watch {
     metrics: Arc<FrontMetrics>,
     phase: Cell<Phase>,
     emptied: Notify,
-    /// Who of them sends next.
+    /// Schedules the large writes of these connections.
     pub(crate) send_turns: SendTurns,
-    /// When a flood was last written of.
+    /// Time of the last log line about a flood.
     flood_line_at: Cell<Option<u32>>,
 }
 
-/// One connection, as its front watches it.
+/// The state of one client connection.
 pub(crate) struct Connection {
     id: u64,
     peer: Option<SocketAddr>,
     seconds_at_start: u32,
     is_h2: Cell<bool>,
-    /// HTTP/2 frames that came in this turn.
+    /// HTTP/2 frames read in the current poll of the connection's task.
     turn_frames: Cell<u32>,
-    /// Whether a request has come.
+    /// True once a request has arrived.
     asked: Cell<bool>,
-    /// Whether an answer said that the server is draining.
+    /// True if the last response reported that the server is draining.
     pub(crate) told: Cell<bool>,
-    /// Requests whose answer is not finished.
+    /// Number of requests whose response is not complete.
     open: Cell<u32>,
-    /// Unary bodies that are being read.
+    /// Number of unary bodies that are being read.
     bodies: Cell<u32>,
     last_read: Cell<u32>,
-    /// How often something came over HTTP/2.
+    /// Number of HTTP/2 socket reads. Wraps around.
     reads: Cell<u32>,
     head_since: Cell<Option<u32>>,
-    /// Since when the client takes nothing of what there is to send.
+    /// Time since which writes have been blocked.
     pub(super) blocked_since: Cell<Option<u32>>,
-    /// Whether it shall end once its requests are answered.
+    /// True if the connection should close once its open requests are complete.
     leaving: Cell<bool>,
     cut: Cell<bool>,
-    /// Minutes of appends that are metered.
+    /// The minutes of appends that have been metered for this connection.
     pub(crate) counted: CountedMinutes,
     waker: RefCell<Option<Waker>>,
-    /// Who holds bytes of it that are no request's.
+    /// The budget client for memory that belongs to no particular request.
     pub(crate) party: Rc<Party>,
-    /// What came and nobody has asked for yet.
+    /// Received data that no handler has read yet.
     pub(super) intake: Intake,
-    /// Who holds those of its last request.
+    /// Cached budget client of the last request.
     last_party: RefCell<Rc<Party>>,
-    /// The access token that its last request showed.
+    /// Cached access token of the last request.
     pub(crate) shown: Shown,
 }
 
 impl Watch {
-    /// Watches nothing yet.
+    /// Creates a monitor without connections.
     #[must_use]
     pub(crate) fn new(ledger: Rc<Ledger>, metrics: Arc<FrontMetrics>) -> Self {
         Self {
@@ -119,19 +121,19 @@ impl Watch {
         }
     }
 
-    /// Seconds since the front started.
+    /// Returns the seconds since the worker started.
     #[must_use]
     pub(crate) const fn seconds(&self) -> u32 {
         self.seconds.get()
     }
 
-    /// Connections that are open.
+    /// Returns the number of open connections.
     #[must_use]
     pub(crate) fn len(&self) -> usize {
         self.connections.borrow().len()
     }
 
-    /// Takes a new connection under watch until the guard is dropped.
+    /// Registers a new connection until the returned guard is dropped.
     pub(crate) fn open(self: &Rc<Self>, peer: SocketAddr) -> Watched {
         let (id, now) = (self.next_id.get(), self.seconds.get());
         self.next_id.set(id + 1);
@@ -143,27 +145,28 @@ impl Watch {
         Watched { watch: Rc::clone(self), connection }
     }
 
-    /// Returns when there is no connection.
+    /// Waits until all connections are closed.
     pub(crate) async fn emptied(&self) {
         while self.len() > 0 {
             self.emptied.notified().await;
         }
     }
 
-    /// How far the front is on its way out.
+    /// Returns the current shutdown phase.
     #[must_use]
     pub(crate) const fn phase(&self) -> Phase {
         self.phase.get()
     }
 
-    /// Wakes every connection's task: it shall see the new phase.
+    /// Sets the shutdown phase and wakes every connection's task.
     pub(crate) fn enter(&self, phase: Phase) {
         self.phase.set(phase);
         let connections: Vec<_> = self.connections.borrow().values().cloned().collect();
         connections.iter().for_each(|c| c.wake());
     }
 
-    /// Ticks the coarse clock and cuts whoever stands still, for ever. `also` is called at each tick.
+    /// Advances the coarse clock and closes timed-out connections, once per second. Calls `on_tick` each time. Never
+    /// returns.
     pub(crate) async fn sweep(&self, mut also: impl FnMut(u32)) {
         let mut ticks = tokio::time::interval(Duration::from_secs(1));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -178,8 +181,8 @@ impl Watch {
         }
     }
 
-    /// Ends a connection whose client stands still: without a request HTTP/2 is told first, so that one that is on its way
-    /// is sent again elsewhere.
+    /// Closes a timed-out connection. An idle HTTP/2 connection first gets a GOAWAY, so that the client retries any
+    /// request in flight on another connection.
     fn end(&self, connection: &Connection) {
         if connection.is_h2.get() && connection.open.get() == 0 && !connection.leaving.replace(true) {
             connection.wake();
@@ -188,7 +191,7 @@ impl Watch {
         }
     }
 
-    /// Cuts a connection whose client stands still.
+    /// Closes a timed-out connection immediately.
     pub(crate) fn cut(&self, connection: &Connection) {
         if !connection.cut.replace(true) {
             self.metrics.connections_stalled_total.add(1);
@@ -196,13 +199,13 @@ impl Watch {
                 connection = connection.id,
                 peer = connection.peer.map(tracing::field::display),
                 age_secs = self.seconds.get() - connection.seconds_at_start,
-                "cut a silent connection"
+                "closed a stalled connection"
             );
             connection.wake();
         }
     }
 
-    /// Cuts a connection that sends more control frames than its requests explain.
+    /// Closes a connection that sends more control frames than its requests justify.
     pub(crate) fn cut_flood(&self, connection: &Connection) {
         if connection.cut.replace(true) {
             return;
@@ -214,15 +217,14 @@ impl Watch {
             tracing::warn!(
                 peer = connection.peer.map(tracing::field::display),
                 open_requests = connection.open.get(),
-                cut_total = self.metrics.connections_flooding_total.get(),
-                "cut a connection that floods: more control frames (SETTINGS, PING, RST_STREAM, empty ones) than its \
-                 requests and answers explain"
+                closed_total = self.metrics.connections_flooding_total.get(),
+                "closed a connection that floods HTTP/2 control frames (SETTINGS, PING, RST_STREAM or empty frames)"
             );
         }
         connection.wake();
     }
 
-    /// Makes room in pools that are full, for ever: cuts the largest holders that let us wait.
+    /// Frees memory in full pools by closing the largest connections that wait for their clients. Never returns.
     pub(crate) async fn relieve(&self) {
         let mut line_at = None;
         loop {
@@ -238,9 +240,8 @@ impl Watch {
                         held_bytes,
                         pool = pool.as_str(),
                         pool_bytes = self.ledger.level(pool).1,
-                        cut_total = self.metrics.connections_cut_for_memory_total.get(),
-                        "cut a connection: the memory of its front is full, it held the most, and its client let the front \
-                         wait (see front-bytes-max)"
+                        closed_total = self.metrics.connections_cut_for_memory_total.get(),
+                        "worker memory is full; closed the largest connection with a slow client (see --worker-bytes-max)"
                     );
                 }
             }
@@ -248,7 +249,7 @@ impl Watch {
         }
     }
 
-    /// Whose was the largest connection that was cut, and what it held.
+    /// Runs one eviction pass. Returns the address and the held bytes of the first connection that it closed.
     fn relieve_one(&self, pool: Pool) -> Option<(Option<SocketAddr>, usize)> {
         let connections = self.connections.borrow();
         let holders = connections.values().filter(|connection| !connection.cut.get());
@@ -292,7 +293,7 @@ impl Connection {
         }
     }
 
-    /// On whose behalf a request on it holds bytes: whoever has `access`, in `basin`.
+    /// Returns the budget client for a request on this connection with `access`, in `basin`.
     pub(crate) fn party(&self, access: &Access, basin: Option<BasinId>) -> Rc<Party> {
         let mut last = self.last_party.borrow_mut();
         let party = last.with(access, basin);
@@ -302,22 +303,23 @@ impl Connection {
         party
     }
 
-    /// Numbers the connections of a front.
+    /// Returns the connection's ID, which is unique within the worker.
     pub(crate) const fn id(&self) -> u64 {
         self.id
     }
 
-    /// Whether its client speaks HTTP/2.
+    /// Returns true if the connection uses HTTP/2.
     pub(super) const fn is_h2(&self) -> bool {
         self.is_h2.get()
     }
 
-    /// Whether this is HTTP/2 between two requests.
+    /// Returns true if this is an HTTP/2 connection between requests.
     pub(crate) fn is_idle_h2(&self) -> bool {
         self.is_h2.get() && self.asked.get() && self.open.get() == 0
     }
 
-    /// Whether this is HTTP/1.1 between two requests: all answers are sent, and nothing of the next head has come.
+    /// Returns true if this is an HTTP/1.1 connection between requests: all responses are sent, and the next head has
+    /// not started.
     pub(crate) fn is_idle_h1(&self) -> bool {
         !self.is_h2.get()
             && self.asked.get()
@@ -331,7 +333,7 @@ impl Connection {
         if self.blocked_since.get().is_some_and(|s| older(s, WRITE_SECS_MAX)) {
             return true;
         }
-        // Each answer has its own clock: what is taken in between does not wind it.
+        // Each response has its own timeout. Progress on other responses does not reset it.
         if self.party.account().leaves_stuck(now, WRITE_SECS_MAX) {
             return true;
         }
@@ -348,12 +350,13 @@ impl Connection {
         older(self.last_read.get(), idle_max)
     }
 
-    /// Whether the connection shall end as soon as nothing of it is open.
+    /// Returns true if the connection should close once its open requests are complete.
     pub(crate) const fn is_leaving(&self) -> bool {
         self.leaving.get()
     }
 
-    /// Begins a turn of the connection's task. True when it shall end now; else the task is woken when it shall.
+    /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the
+    /// task to be woken for that.
     pub(crate) fn poll_cut(&self, cx: &Context<'_>) -> bool {
         self.turn_frames.set(0);
         match &mut *self.waker.borrow_mut() {
@@ -369,7 +372,7 @@ impl Connection {
         }
     }
 
-    /// Bytes of HTTP/1.1 have come, or the first ones of whatever it will be.
+    /// Records a read of HTTP/1.1 bytes, or of initial bytes whose protocol is not yet known.
     pub(super) fn has_read(&self, now: u32, bytes: usize) {
         self.last_read.set(now);
         if self.open.get() > 0 {
@@ -382,12 +385,12 @@ impl Connection {
         }
     }
 
-    /// The preface of HTTP/2 has come. The head of the first request has the time that is left.
+    /// Records the HTTP/2 preface. The timeout for the first request head keeps running.
     pub(super) fn is_h2_now(&self) {
         self.is_h2.set(true);
     }
 
-    /// Frames of HTTP/2 have come, and behind them the head of a request is unfinished, or not.
+    /// Records a read of HTTP/2 frames. `in_head` is true if they end inside a header block.
     pub(super) fn has_read_frames(&self, now: u32, came: Came, in_head: bool) {
         self.last_read.set(now);
         self.reads.set(self.reads.get().wrapping_add(1));
@@ -402,18 +405,18 @@ impl Connection {
         }
     }
 
-    /// Whether others have their turn before more is read.
+    /// Returns true if the task should yield before it reads more.
     pub(super) const fn turn_is_over(&self) -> bool {
         self.turn_frames.get() >= TURN_FRAMES_MAX
     }
 
-    /// Requests whose answer is not finished.
+    /// Returns the number of requests whose response is not complete.
     pub(super) const fn open_count(&self) -> u32 {
         self.open.get()
     }
 
-    /// Returns when nothing has come for a while, on the whole HTTP/2 connection: whoever waits for a sign of us goes on waiting.
-    /// Once something came, or its body was read, it never returns.
+    /// Completes if the whole HTTP/2 connection stays silent, which indicates a client that waits for `100 Continue`.
+    /// Never completes once data has arrived or the body has been read.
     pub(crate) async fn goes_quiet(&self, body_has_come: &Cell<bool>) {
         tokio::time::sleep(QUIET_AFTER).await;
         let before = self.reads.get();
@@ -423,7 +426,7 @@ impl Connection {
         }
     }
 
-    /// Counts a unary body as being read, until the guard is dropped.
+    /// Counts a unary body as being read, until the returned guard is dropped.
     pub(crate) fn reading_body(self: &Rc<Self>) -> impl Drop + use<> {
         self.bodies.set(self.bodies.get() + 1);
         Reading(Rc::clone(self))
@@ -438,9 +441,9 @@ impl Drop for Reading {
     }
 }
 
-/// A connection under watch.
+/// Registration of a connection with its monitor. Deregisters on drop.
 pub(crate) struct Watched {
-    /// What watches it.
+    /// The monitor that tracks the connection.
     pub(crate) watch: Rc<Watch>,
     /// The connection.
     pub(crate) connection: Rc<Connection>,
@@ -456,7 +459,7 @@ impl Drop for Watched {
     }
 }
 
-/// A request whose answer is not finished. Lives in the answer's body.
+/// Guard for a request whose response is not complete. The response body owns it.
 pub(crate) struct OpenRequest {
     watch: Rc<Watch>,
     connection: Rc<Connection>,
@@ -464,7 +467,7 @@ pub(crate) struct OpenRequest {
 }
 
 impl OpenRequest {
-    /// The head of a request has come.
+    /// Registers a request whose head has arrived.
     #[must_use]
     pub(crate) fn new(watch: &Rc<Watch>, connection: &Rc<Connection>) -> Self {
         connection.open.set(connection.open.get() + 1);
@@ -476,11 +479,11 @@ impl OpenRequest {
         Self { watch: Rc::clone(watch), connection: Rc::clone(connection), charge }
     }
 
-    /// Takes the memory that it costs.
+    /// Charges the fixed memory overhead of the request. A connection with few open requests waits briefly for stalled
+    /// connections to be evicted.
     ///
     /// # Errors
-    /// 429 when it may not be had; it is taken nevertheless, as long as the request is not over. Whoever has next to nothing
-    /// open waits a moment for those to be cut who leave theirs open.
+    /// 429 if the memory is not available. The overhead is still charged until the request ends.
     pub(crate) async fn admit(&mut self) -> Result<(), ApiError> {
         if self.charge.grow(REQUEST_BYTES) {
             return Ok(());
@@ -542,7 +545,7 @@ mod tests {
         let answered = Connection { open: Cell::new(1), ..connection() };
         let mut untaken = answered.party.take(Purpose::Answers, 1);
         untaken.moved();
-        // Stamps are exact to two seconds.
+        // Progress stamps have a resolution of two seconds.
         assert!((WRITE_SECS_MAX + 1..=WRITE_SECS_MAX + 2).contains(&stalled(&answered)));
         let not_taking = Connection { open: Cell::new(1), blocked_since: Cell::new(Some(0)), ..connection() };
         assert_eq!(stalled(&not_taking), WRITE_SECS_MAX + 1);
@@ -566,11 +569,11 @@ mod tests {
             match admitted {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(error)) => break assert!(error.retry_after_ms.is_some()),
-                Poll::Pending => panic!("only who has next to nothing open waits"),
+                Poll::Pending => panic!("only connections with few open requests wait"),
             }
         }
         let (used, bytes_max) = ledger.level(Pool::Requests);
-        assert_eq!(used, open.len() * REQUEST_BYTES, "the refused one is there until it is answered");
+        assert_eq!(used, open.len() * REQUEST_BYTES, "the rejected request is charged until its response is sent");
         assert!((bytes_max / 2..bytes_max * 5 / 8).contains(&used), "one connection gets half: {used} of {bytes_max}");
         assert!(matches!(ask(&other).1, Poll::Ready(Ok(()))), "there is some left for others");
         open.clear();
@@ -593,16 +596,16 @@ mod tests {
         for now in 5..15 {
             connection.has_read_frames(now, frames(10), false);
         }
-        assert!(!connection.is_stalled(15) && connection.is_stalled(16), "whatever frames come");
+        assert!(!connection.is_stalled(15) && connection.is_stalled(16), "other frames do not extend the timeout");
         drop(OpenRequest::new(&watch, &connection));
         connection.has_read_frames(20, frames(1), false);
-        assert!(!connection.is_stalled(20 + IDLE_H2_SECS_MAX), "between requests it may be quiet");
+        assert!(!connection.is_stalled(20 + IDLE_H2_SECS_MAX), "the idle timeout applies between requests");
         connection.has_read_frames(20, frames(1), true);
         connection.has_read_frames(25, frames(1), true);
         let _open = OpenRequest::new(&watch, &connection);
-        assert!(!connection.is_stalled(30), "a head that came in the meantime is no unfinished one");
+        assert!(!connection.is_stalled(30), "a completed head stops the timeout");
         connection.has_read_frames(30, frames(1), true);
         connection.has_read_frames(39, frames(1), true);
-        assert!(!connection.is_stalled(40) && connection.is_stalled(41), "a head that does not end, beside a session");
+        assert!(!connection.is_stalled(40) && connection.is_stalled(41), "an incomplete head times out even while a session is open");
     }
 }

@@ -1,24 +1,24 @@
-//! Lines on their way to whoever reads the log: whoever has something to say leaves it here and goes on.
+//! A bounded queue between the threads that log and the thread that writes the log.
 //!
-//! Promises: [`Queue::push`] never fails and waits for no reader. What cannot be kept, because nobody reads, or cannot be
-//! written, because the pipe is closed or the disk is full, is dropped and counted, and the log says so once it can again.
+//! [`Queue::push`] never fails and never waits for the reader. Lines are dropped and counted if the queue is full or
+//! the write fails (closed pipe, full disk). The number of dropped lines is logged once writes succeed again.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What waits to be written, at most; the writer has as much in hand. A line that would go beyond is dropped.
+/// Maximum bytes in the queue. A line that would exceed it is dropped. The writer may hold a batch of the same size.
 const BYTES_MAX: usize = 1 << 20;
-/// What the writer itself may say beyond that.
+/// Extra capacity for the writer's own message about dropped lines.
 const BYTES_OWN_MAX: usize = 4 << 10;
 
 /// A bounded queue of lines with one writer.
 pub(crate) struct Queue {
     state: Mutex<State>,
-    /// There is something to write.
+    /// Signalled when a line is added.
     came: Condvar,
-    /// There is nothing left to write.
+    /// Signalled when all lines have been written.
     emptied: Condvar,
     dropped_total: AtomicU64,
 }
@@ -26,12 +26,12 @@ pub(crate) struct Queue {
 struct State {
     waiting: Vec<u8>,
     bytes_max: usize,
-    /// The writer has some in hand.
+    /// True while the writer holds a batch.
     is_writing: bool,
 }
 
 impl Queue {
-    /// An empty one.
+    /// Creates an empty queue.
     pub(crate) const fn new() -> Self {
         Self {
             state: Mutex::new(State { waiting: Vec::new(), bytes_max: BYTES_MAX, is_writing: false }),
@@ -41,7 +41,7 @@ impl Queue {
         }
     }
 
-    /// Adds a line, which ends with its newline, or drops it.
+    /// Adds a line, which must end with a newline. Drops the line if the queue is full.
     pub(crate) fn push(&self, line: &[u8]) {
         let mut state = self.lock();
         if state.waiting.len() + line.len() > state.bytes_max {
@@ -53,12 +53,12 @@ impl Queue {
         self.came.notify_one();
     }
 
-    /// Lines that nobody will ever read.
+    /// Returns the number of lines dropped so far.
     pub(crate) fn dropped_total(&self) -> u64 {
         self.dropped_total.load(Ordering::Relaxed)
     }
 
-    /// Waits until all lines are written, for so long at most.
+    /// Waits until all lines are written, for at most `timeout`.
     pub(crate) fn flush(&self, patience: Duration) {
         let until = Instant::now() + patience;
         let mut state = self.lock();
@@ -71,8 +71,7 @@ impl Queue {
         }
     }
 
-    /// Writes what comes, until the process ends. `say_dropped` puts a line with the number of those that were dropped into
-    /// the log.
+    /// Writes queued lines to `out` until the process exits. Calls `report_dropped` to log the number of dropped lines.
     pub(crate) fn write_all(&self, out: impl Write, say_dropped: impl Fn(u64)) -> ! {
         let mut writer = Writer { out, is_torn: false };
         let mut told = 0;
@@ -95,7 +94,7 @@ impl Queue {
         }
     }
 
-    /// Waits for lines and takes them.
+    /// Waits for lines, and moves them into `batch`.
     fn take(&self, in_hand: &mut Vec<u8>) {
         let mut state = self.lock();
         state.is_writing = false;
@@ -112,15 +111,15 @@ impl Queue {
     }
 }
 
-/// Writes to something that may refuse.
+/// Writes lines to an output that may fail.
 struct Writer<W> {
     out: W,
-    /// Half a line was written before it refused: the next one begins on a line of its own.
+    /// True if a write failed in the middle of a line, so that the next write must begin with a newline.
     is_torn: bool,
 }
 
 impl<W: Write> Writer<W> {
-    /// Writes lines; returns how many of them are lost.
+    /// Writes lines, and returns the number of lines that could not be written.
     fn write(&mut self, lines: &[u8]) -> u64 {
         if self.is_torn && self.out.write(b"\n").is_ok_and(|written| written == 1) {
             self.is_torn = false;
@@ -133,7 +132,8 @@ impl<W: Write> Writer<W> {
                     rest = &rest[written..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Somebody else has made it so that it does not wait. Nobody waits for this thread.
+                // Another process has made the descriptor non-blocking. Sleeping is harmless, because no thread waits
+                // for this one.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY_PAUSE),
                 Ok(_) | Err(_) => {
                     return rest.iter().filter(|byte| **byte == b'\n').count() as u64;
@@ -144,7 +144,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Time for a reader to take something.
+/// Delay before a write that would block is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes what it is told to, one answer per write, and then everything.
+    /// An output that returns one scripted result for each write, and accepts everything once the script ends.
     struct Reader {
         answers: mpsc::Receiver<io::Result<usize>>,
         seen: mpsc::Sender<Vec<u8>>,
@@ -174,7 +174,7 @@ mod tests {
         }
     }
 
-    /// A queue with its writer, what answers the writes, and what they wrote.
+    /// Returns a queue with a running writer, the sender of scripted write results, and the receiver of written bytes.
     fn queue() -> (Arc<Queue>, mpsc::Sender<io::Result<usize>>, mpsc::Receiver<Vec<u8>>) {
         let queue = Arc::new(Queue::new());
         let (answer, answers) = mpsc::channel();
@@ -206,14 +206,14 @@ mod tests {
         drop(answer);
         queue.flush(LONG);
         let text = all(&written);
-        assert!(text.contains(&format!("{dropped} dropped\n")), "it says so once it can");
+        assert!(text.contains(&format!("{dropped} dropped\n")), "the drop count is logged once writes succeed");
     }
 
     #[test]
     fn lines_that_cannot_be_written_are_counted_and_the_next_one_begins_anew() {
         let (queue, answer, written) = queue();
-        answer.send(Ok(3)).expect("it is there");
-        answer.send(Err(io::ErrorKind::StorageFull.into())).expect("it is there");
+        answer.send(Ok(3)).expect("the writer is running");
+        answer.send(Err(io::ErrorKind::StorageFull.into())).expect("the writer is running");
         queue.push(b"lost\n");
         queue.flush(LONG);
         assert_eq!(queue.dropped_total(), 1);

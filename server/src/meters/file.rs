@@ -1,12 +1,12 @@
-//! The files of the meters: one for a day, `meters/DAY.tsv` with the days since the Unix epoch, a line for what was
-//! counted of one meter in (a part of) one minute:
+//! Usage files. There is one per day, `meters/DAY.tsv`, where `DAY` counts days since the Unix epoch. Each line holds
+//! the count of one meter for all or part of one minute:
 //!
 //! ```text
 //! minute since the epoch  TAB  basin, or - for the account  TAB  meter  TAB  value  TAB  .
 //! ```
 //!
-//! Lines of the same minute, basin and meter add up; of those that say what is stored the greatest stands. A line without its last field was torn by a crash and counts for
-//! nothing.
+//! Lines with the same minute, basin and meter are summed, except for stored bytes, where the maximum applies. A line
+//! without its last field was torn by a crash and is ignored.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -17,19 +17,19 @@ use std::path::{Path, PathBuf};
 
 use super::meter::{Key, Meter, Scope};
 
-/// Minutes of a day, which are in one file.
+/// Minutes per day, and so per file.
 const DAY_MINUTES: u32 = 24 * 60;
-/// Days that are kept.
+/// Retention, in days.
 const DAYS_MAX: u32 = 91;
-/// Longest line that is looked at; names of basins are far shorter.
+/// Maximum line length that is parsed. Basin names are far shorter.
 const LINE_BYTES_MAX: u64 = 256;
 
-/// The directory of the files.
+/// The directory of usage files.
 #[derive(Debug)]
 pub(crate) struct Files(PathBuf);
 
 impl Files {
-    /// In the directory of the server's data; made when something is first written.
+    /// Refers to `meters` in the data directory. The directory is created on the first write.
     #[must_use]
     pub(crate) fn new(data: &Path) -> Self {
         Self(data.join("meters"))
@@ -39,10 +39,10 @@ impl Files {
         self.0.join(format!("{day}.tsv"))
     }
 
-    /// Adds lines, which are of one day, and waits until they are durable.
+    /// Appends lines to the file of `day` and syncs the file.
     ///
     /// # Errors
-    /// When the file cannot be written. Then it is as it was.
+    /// Fails if the file cannot be written. The file is then unchanged.
     pub(crate) fn append(&self, day: u32, lines: &str) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let path = self.path(day);
@@ -56,16 +56,16 @@ impl Files {
         let first = if last == [b'\n'] { "" } else { "\n" };
         let written = write!(file, "{first}{lines}").and_then(|()| file.sync_data());
         if written.is_err() {
-            // They are written again, and must not count twice.
+            // Roll back, because the caller writes the lines again and they must not count twice.
             file.set_len(before)?;
         }
         written
     }
 
-    /// Gives `see` all that lies in these minutes, and is of `scope` where there is one.
+    /// Calls `visit` for every entry in `minutes`, restricted to `scope` if one is given.
     ///
     /// # Errors
-    /// When a file cannot be read.
+    /// Fails if a file cannot be read.
     pub(crate) fn read(
         &self,
         minutes: Range<u32>,
@@ -97,10 +97,10 @@ impl Files {
         Ok(())
     }
 
-    /// Removes the files of days that are too long ago, and the oldest while all are larger than they may be.
+    /// Deletes the files past retention, and then the oldest files while the total exceeds `bytes_max`.
     ///
     /// # Errors
-    /// When the directory cannot be read or a file not be removed.
+    /// Fails if the directory cannot be read or a file cannot be deleted.
     pub(crate) fn forget_before(&self, today: u32, bytes_max: u64) -> io::Result<()> {
         let entries = match fs::read_dir(&self.0) {
             Ok(entries) => entries,
@@ -124,7 +124,7 @@ impl Files {
                 break;
             }
             if !is_old {
-                tracing::warn!(day, "the meters have more than {bytes_max} bytes: their oldest day is given up");
+                tracing::warn!(day, bytes_max, "usage files exceed their size limit; deleting the oldest day");
             }
             fs::remove_file(self.path(day))?;
             bytes -= day_bytes;
@@ -133,19 +133,19 @@ impl Files {
     }
 }
 
-/// The day of a minute.
+/// Returns the day that contains `minute`.
 #[must_use]
 pub(crate) const fn day_of(minute: u32) -> u32 {
     minute / DAY_MINUTES
 }
 
-/// Adds a line.
+/// Appends one line to `out`.
 pub(crate) fn write_line(out: &mut String, (minute, scope, meter): &Key, value: u64) {
     use std::fmt::Write as _;
     let _ = writeln!(out, "{minute}\t{scope}\t{}\t{value}\t.", meter.name());
 }
 
-/// Whether a line is worth a closer look: of many basins nearly none is.
+/// Cheap filter before the full parse. With many basins it rejects nearly every line.
 fn is_asked_for(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> bool {
     let mut fields = line.splitn(3, |byte| *byte == b'\t');
     let minute = fields.next().and_then(|minute| std::str::from_utf8(minute).ok()?.parse().ok());
@@ -153,7 +153,7 @@ fn is_asked_for(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> bool 
         && scope.is_none_or(|scope| fields.next() == Some(scope.as_bytes()))
 }
 
-/// What a line says; `None` when it is torn, or of a later version.
+/// Parses a line. Returns `None` if the line is torn or comes from a newer version.
 pub(super) fn parse(line: &[u8]) -> Option<(Key, u64)> {
     let mut fields = std::str::from_utf8(line).ok()?.strip_suffix('\n')?.split('\t');
     let (minute, scope, meter) = (fields.next()?, fields.next()?, fields.next()?);
@@ -195,7 +195,7 @@ mod tests {
                     more
                 })
                 .expect("written");
-            // Without its line feed alone, the line is whole, and gets one.
+            // A line that lacks only its line feed is complete, and the next append adds the line feed.
             let expected: &[(u32, u64)] = if cut == 1 { &[(10, 5), (11, 6), (12, 7)] } else { &[(10, 5), (12, 7)] };
             let expected = if cut == lines.len() / 2 { &[(10, 5), (12, 7)] } else { expected };
             assert_eq!(all(&files, 0..100), expected, "{cut}");
@@ -233,6 +233,6 @@ mod tests {
         files.forget_before(203, 25).expect("removed");
         assert_eq!(left(), [202, 203]);
         files.forget_before(203, 5).expect("removed");
-        assert_eq!(left(), [203], "today stays");
+        assert_eq!(left(), [203], "the current day is never deleted");
     }
 }

@@ -1,4 +1,4 @@
-//! What one front counts, and when it hands over.
+//! Per-worker usage counters, flushed periodically to the shared totals.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use model::{BasinId, BasinName, StreamId};
 use super::keeper::Totals;
 use super::meter::{METERS_COUNT, Meter, Scope, minute_now};
 
-/// The meters of a front. Only its thread has them.
+/// The usage counters of one worker. Only the worker's thread accesses them.
 pub(crate) struct FrontMeters {
     totals: Arc<Totals>,
     minute: Cell<u32>,
@@ -20,45 +20,46 @@ pub(crate) struct FrontMeters {
 
 type Counts = Box<[u64; METERS_COUNT]>;
 
-/// What was counted for basins since the last time it was handed over: bounded by the basins that exist.
+/// Per-basin counts since the last flush. Bounded by the number of basins.
 #[derive(Default)]
 struct Basins {
     places: HashMap<BasinId, usize>,
     counts: Vec<(BasinName, Counts)>,
-    /// The basin that was counted for last, and its place: mostly it comes again, and needs no lookup then.
+    /// The most recently used basin and its index, which usually saves the lookup.
     last: Option<(BasinId, usize)>,
 }
 
-/// Which minutes of appends of a connection are counted already: at most [`STREAMS_MAX`] streams; one that appends to
-/// more in a minute may have some counted twice.
+/// The last minute in which an append operation was metered for each stream on a connection.
+///
+/// Tracks at most [`STREAMS_MAX`] streams. A connection that appends to more in one minute may have some counted twice.
 #[derive(Debug, Default)]
 pub(crate) struct CountedMinutes(RefCell<HashMap<StreamId, u32>>);
 
 impl FrontMeters {
-    /// Counts for these totals.
+    /// Creates counters that flush into `totals`.
     #[must_use]
     pub(crate) fn new(totals: Arc<Totals>) -> Self {
         let counts = || Box::new([0; METERS_COUNT]);
         Self { totals, minute: Cell::new(minute_now()), account: RefCell::new(counts()), basins: RefCell::default() }
     }
 
-    /// Minutes since the Unix epoch.
+    /// Returns the current minute since the Unix epoch.
     #[must_use]
     pub(crate) const fn minute(&self) -> u32 {
         self.minute.get()
     }
 
-    /// Counts for the account.
+    /// Increments an account-level meter.
     pub(crate) fn account(&self, meter: Meter) {
         self.account.borrow_mut()[meter.index()] += 1;
     }
 
-    /// Counts for a basin.
+    /// Adds `n` to a meter of a basin.
     pub(crate) fn basin(&self, (id, name): (BasinId, &BasinName), meter: Meter, n: u64) {
         self.basins.borrow_mut().of(id, name)[meter.index()] += n;
     }
 
-    /// Counts a durable append over a connection.
+    /// Meters a durable append on a connection.
     pub(crate) fn appended(
         &self,
         (id, name): (BasinId, &BasinName),
@@ -75,7 +76,7 @@ impl FrontMeters {
         }
     }
 
-    /// To be called every second: follows the clock, and hands over at times.
+    /// Follows the clock and flushes periodically. Must be called every second.
     pub(crate) fn tick(&self, second: u32) {
         let minute = minute_now();
         if minute != self.minute.get() || second.is_multiple_of(HAND_OVER_SECS) {
@@ -84,7 +85,7 @@ impl FrontMeters {
         }
     }
 
-    /// Gives away everything that was counted.
+    /// Moves all counts into the shared totals.
     pub(crate) fn hand_over(&self) {
         let minute = self.minute.get();
         let mut deltas = Vec::new();
@@ -137,9 +138,9 @@ impl CountedMinutes {
     }
 }
 
-/// A front hands over this often at least, in seconds, so that answers are not much older.
+/// Maximum interval between flushes, in seconds. Bounds the staleness of query results.
 const HAND_OVER_SECS: u32 = 2;
-/// Streams of one connection whose minutes are remembered.
+/// Maximum streams tracked per connection.
 const STREAMS_MAX: usize = 256;
 
 #[cfg(test)]

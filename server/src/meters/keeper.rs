@@ -1,4 +1,4 @@
-//! One thread that adds up what the fronts count, writes minutes that are over, and answers what is asked.
+//! The usage aggregator: one thread that writes completed minutes to disk and serves usage queries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,18 +14,18 @@ use super::file::{Files, day_of, write_line};
 use super::meter::{Key, Meter, Scope, minute_now};
 use super::query::{Question, Series};
 
-/// What was counted and is not written yet.
+/// Counts that have not been written to disk yet.
 #[derive(Debug, Default)]
 pub(crate) struct Totals(Mutex<BTreeMap<Key, u64>>);
 
-/// The thread, as long as the process serves.
+/// Handle to the aggregator thread.
 pub(crate) struct Keeper {
     totals: Arc<Totals>,
     jobs: SyncSender<Job>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// A way to ask.
+/// Client for usage queries to this node's aggregator.
 #[derive(Clone)]
 pub(crate) struct Asker(SyncSender<Job>);
 
@@ -35,7 +35,7 @@ enum Job {
 }
 
 impl Totals {
-    /// Adds what a front has counted.
+    /// Merges the counts of a worker.
     pub(crate) fn add(&self, deltas: Vec<(Key, u64)>) {
         let mut totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for (key, n) in deltas {
@@ -45,21 +45,21 @@ impl Totals {
         }
         let excess = totals.len().saturating_sub(TOTALS_MAX);
         if excess > 0 {
-            tracing::warn!("the meters cannot be written: {excess} numbers of the oldest minutes are given up");
+            tracing::warn!(dropped = excess, "too many unwritten usage counts; dropping the oldest");
             for _ in 0..excess {
                 totals.pop_first();
             }
         }
     }
 
-    /// What a question is about. Fronts wait meanwhile.
+    /// Returns the entries that match a query. Blocks worker flushes while it runs.
     fn asked_for(&self, question: &Question) -> Vec<(Key, u64)> {
         let totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_asked_for = |key: &Key| question.minutes().contains(&key.0) && question.is_about(&key.1);
         totals.iter().filter(|(key, _)| is_asked_for(key)).map(|(key, value)| (key.clone(), *value)).collect()
     }
 
-    /// Takes what belongs to minutes before this one.
+    /// Removes and returns the entries before `minute`.
     fn take_before(&self, minute: u32) -> BTreeMap<Key, u64> {
         let mut totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let rest = totals.split_off(&(minute, Scope::Account, Meter::all().next().expect("there are meters")));
@@ -68,10 +68,10 @@ impl Totals {
 }
 
 impl Keeper {
-    /// Starts the thread.
+    /// Starts the aggregator thread.
     ///
     /// # Errors
-    /// When there can be no thread.
+    /// Fails if the thread cannot be spawned.
     pub(crate) fn start(data: &Path) -> std::io::Result<Self> {
         let totals = Arc::<Totals>::default();
         let (jobs, inbox) = sync_channel(JOBS_MAX);
@@ -81,40 +81,40 @@ impl Keeper {
         Ok(Self { totals, jobs, thread: Some(thread) })
     }
 
-    /// Where fronts put what they count.
+    /// Returns the totals that workers flush into.
     #[must_use]
     pub(crate) fn totals(&self) -> Arc<Totals> {
         Arc::clone(&self.totals)
     }
 
-    /// A way to ask.
+    /// Returns a client for usage queries.
     #[must_use]
     pub(crate) fn asker(&self) -> Asker {
         Asker(self.jobs.clone())
     }
 
-    /// Writes everything and ends the thread.
+    /// Writes all remaining counts and stops the thread.
     pub(crate) fn stop(mut self) {
         if self.jobs.send(Job::Stop).is_ok()
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the meters' thread has panicked");
+            tracing::error!("usage aggregator thread panicked");
         }
     }
 }
 
 impl Asker {
-    /// What was counted.
+    /// Runs a usage query on this node.
     ///
     /// # Errors
-    /// 422 when the answer would be too long, 429 when too many ask, 500 when the files cannot be read.
+    /// 422 if the result has too many points, 429 if too many queries are waiting, and 500 if the files cannot be read.
     pub(crate) async fn ask(&self, question: Question) -> Result<Series, ApiError> {
         let (to, answer) = oneshot::channel();
         match self.0.try_send(Job::Answer(question, to)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
-                let error = ApiError::new(Code::RateLimited, "too many requests for metrics at once, try later");
+                let error = ApiError::new(Code::RateLimited, "too many concurrent metrics requests; retry later");
                 return Err(ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..error });
             }
             Err(TrySendError::Disconnected(_)) => return Err(gone()),
@@ -124,7 +124,7 @@ impl Asker {
 }
 
 fn gone() -> ApiError {
-    ApiError::new(Code::Other, "the meters have stopped; the log says why")
+    ApiError::new(Code::Other, "usage metering has stopped; see the server log")
 }
 
 fn keep(files: &Files, totals: &Totals, inbox: &Receiver<Job>) {
@@ -136,16 +136,16 @@ fn keep(files: &Files, totals: &Totals, inbox: &Receiver<Job>) {
         if std::mem::replace(&mut today, day_of(minute)) != day_of(minute)
             && let Err(error) = files.forget_before(today, BYTES_MAX)
         {
-            tracing::warn!("cannot remove old files of the meters: {error}");
+            tracing::warn!(%error, "cannot delete old usage files");
         }
-        // A front hands over a moment after the minute has ended.
+        // Write with a delay, because workers flush a moment after the minute ends.
         if Instant::now() >= due.0 {
             write(files, totals, due.1);
             due = (Instant::now() + wait, minute);
         }
         match inbox.recv_timeout(due.0.saturating_duration_since(Instant::now())) {
             Ok(Job::Answer(question, to)) => {
-                // Who asked may be gone: then nobody needs the answer.
+                // Ignore the error if the requester has gone.
                 let _ = to.send(answer(files, totals, &question));
             }
             Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => {
@@ -157,7 +157,7 @@ fn keep(files: &Files, totals: &Totals, inbox: &Receiver<Job>) {
     }
 }
 
-/// Writes what belongs to minutes before this one. What cannot be written stays.
+/// Writes the entries before `minute`. Entries that cannot be written stay in memory.
 fn write(files: &Files, totals: &Totals, minute: u32) {
     let taken = totals.take_before(minute);
     let mut days: BTreeMap<u32, (String, Vec<(Key, u64)>)> = BTreeMap::new();
@@ -168,7 +168,7 @@ fn write(files: &Files, totals: &Totals, minute: u32) {
     }
     for (day, (lines, entries)) in days {
         if let Err(error) = files.append(day, &lines) {
-            tracing::warn!("cannot write the meters, will try again: {error}");
+            tracing::warn!(%error, "cannot write usage counts; will retry");
             totals.add(entries);
         }
     }
@@ -184,8 +184,8 @@ fn answer(files: &Files, totals: &Totals, question: &Question) -> Result<Series,
     });
     failed?;
     read.map_err(|error| {
-        tracing::error!("cannot read the meters: {error}");
-        ApiError::new(Code::Storage, "the metrics cannot be read; the server's log says why")
+        tracing::error!(%error, "cannot read usage files");
+        ApiError::new(Code::Storage, "cannot read the usage metrics; see the server log")
     })?;
     for (key, value) in totals.asked_for(question) {
         series.add(question, &key, value)?;
@@ -193,14 +193,14 @@ fn answer(files: &Files, totals: &Totals, question: &Question) -> Result<Series,
     Ok(series)
 }
 
-/// Numbers that wait to be written; beyond it the oldest are given up.
+/// Maximum unwritten entries. Beyond this, the oldest are dropped.
 const TOTALS_MAX: usize = 500_000;
-/// Questions that wait; more are answered 429.
+/// Maximum queued queries. Further queries get a 429.
 const JOBS_MAX: usize = 64;
 const RETRY_AFTER_MS: u32 = 1000;
-/// Bytes of all files: ten thousand busy basins write that in ten days.
+/// Size limit of all usage files. Ten thousand busy basins reach it in ten days.
 const BYTES_MAX: u64 = 16 << 30;
-/// How often minutes that are over are written, in seconds.
+/// Interval between writes of completed minutes, in seconds.
 const WRITE_SECS: u64 = 10;
 
 #[cfg(test)]
@@ -228,10 +228,10 @@ mod tests {
         };
         for written_before in [0, 11, 12, 13, 13] {
             write(&files, &totals, written_before);
-            let series = answer(&files, &totals, &question).expect("an answer");
+            let series = answer(&files, &totals, &question).expect("a result");
             assert_eq!(series.points(Meter::READ_UNARY), [(600, 1), (660, 5), (720, 4)], "{written_before}");
         }
-        assert!(totals.0.lock().expect("whole").is_empty());
+        assert!(totals.0.lock().expect("not poisoned").is_empty());
     }
 
     #[test]
@@ -240,6 +240,6 @@ mod tests {
         std::fs::write(dir.path().join("meters"), "in the way").expect("written");
         let totals = totals_of(&[(10, 1)]);
         write(&Files::new(dir.path()), &totals, 11);
-        assert_eq!(totals.0.lock().expect("whole").len(), 1);
+        assert_eq!(totals.0.lock().expect("not poisoned").len(), 1);
     }
 }

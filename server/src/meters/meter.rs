@@ -1,4 +1,4 @@
-//! What is counted. The names are stored, so none may change.
+//! The kinds of usage meters. Their names are stored on disk and must not change.
 
 use std::fmt;
 
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::now_ms;
 
-/// What is counted, as a small number.
+/// A metered quantity, represented by its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct Meter(u8);
 
-/// Whose it is.
+/// The entity that usage is attributed to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) enum Scope {
-    /// The account's.
+    /// The account.
     Account,
-    /// A basin's.
+    /// A basin.
     Basin(BasinName),
 }
 
-/// Meters that are no operations, then the operations, then what is stored, by their stored names.
+/// Stored names of the meters: first the data-plane meters, then one per operation, then stored bytes.
 const NAMES: [&str; 34] = [
     "append-ops.native",
     "append-ops.express",
@@ -61,7 +61,7 @@ const NAMES: [&str; 34] = [
     "stored-bytes",
 ];
 
-/// Kinds of meters.
+/// Number of meters.
 pub(crate) const METERS_COUNT: usize = NAMES.len();
 const OPERATIONS_FROM: u8 = 9;
 
@@ -73,60 +73,60 @@ impl Meter {
     /// Metered bytes read.
     pub(crate) const READ_BYTES: Self = Self(8);
 
-    /// Metered bytes that are stored: not counted, but seen at times.
+    /// Stored metered bytes. This is a sampled gauge, not a counter.
     pub(crate) const STORED: Self = Self(33);
 
-    /// What two values of the same minute make: they add up, or for what is only seen, the greater one stands.
+    /// Combines two values of the same minute: the sum for a counter, the maximum for a gauge.
     #[must_use]
     pub(crate) fn together(self, a: u64, b: u64) -> u64 {
         if self == Self::STORED { a.max(b) } else { a.saturating_add(b) }
     }
 
-    /// Append operations: minutes of appends to a stream over a connection.
+    /// Returns the meter for append operations. One operation is a minute of appends to a stream over a connection.
     #[must_use]
     pub(crate) const fn append_ops(class: MeteredClass) -> Self {
         Self(class as u8)
     }
 
-    /// Metered bytes appended.
+    /// Returns the meter for appended metered bytes.
     #[must_use]
     pub(crate) const fn append_bytes(class: MeteredClass) -> Self {
         Self(3 + class as u8)
     }
 
-    /// Requests for an operation.
+    /// Returns the meter that counts requests for `operation`.
     #[must_use]
     pub(crate) const fn operation(operation: Operation) -> Self {
         Self(OPERATIONS_FROM + operation as u8 - 1)
     }
 
-    /// All operations, in order of their numbers.
+    /// Returns the meters of all operations, in numeric order.
     pub(crate) fn operations() -> impl Iterator<Item = Self> {
         Operation::ALL.into_iter().map(Self::operation)
     }
 
-    /// The one with this stored name.
+    /// Returns the meter with this stored name.
     #[must_use]
     pub(crate) fn named(name: &str) -> Option<Self> {
         let index = NAMES.iter().position(|known| *known == name)?;
-        Some(Self(u8::try_from(index).expect("there are few")))
+        Some(Self(u8::try_from(index).expect("fewer than 256 meters")))
     }
 
-    /// Its stored name.
+    /// Returns the stored name.
     #[must_use]
     pub(crate) fn name(self) -> &'static str {
         NAMES[self.index()]
     }
 
-    /// Its place in an array of [`METERS_COUNT`].
+    /// Returns the meter's index in an array of [`METERS_COUNT`] elements.
     #[must_use]
     pub(crate) const fn index(self) -> usize {
         self.0 as usize
     }
 
-    /// All of them.
+    /// Returns all meters.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        (0..u8::try_from(METERS_COUNT).expect("there are few")).map(Self)
+        (0..u8::try_from(METERS_COUNT).expect("fewer than 256 meters")).map(Self)
     }
 }
 
@@ -140,7 +140,7 @@ impl fmt::Display for Scope {
 }
 
 impl Scope {
-    /// From how it is stored.
+    /// Parses the stored form.
     #[must_use]
     pub(crate) fn parse(text: &str) -> Option<Self> {
         match text {
@@ -154,7 +154,7 @@ impl TryFrom<String> for Meter {
     type Error = String;
 
     fn try_from(name: String) -> Result<Self, String> {
-        Self::named(&name).ok_or_else(|| format!("there is no meter `{name}`"))
+        Self::named(&name).ok_or_else(|| format!("unknown meter `{name}`"))
     }
 }
 
@@ -168,7 +168,7 @@ impl TryFrom<String> for Scope {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        Self::parse(&text).ok_or_else(|| format!("`{text}` is no basin"))
+        Self::parse(&text).ok_or_else(|| format!("invalid basin name `{text}`"))
     }
 }
 
@@ -178,10 +178,10 @@ impl From<Scope> for String {
     }
 }
 
-/// A minute since the Unix epoch, whose it is, and what is counted.
+/// Key of a usage count: minute since the Unix epoch, scope and meter.
 pub(crate) type Key = (u32, Scope, Meter);
 
-/// Minutes since the Unix epoch, by the wall clock.
+/// Returns the wall-clock time in minutes since the Unix epoch.
 #[must_use]
 pub(crate) fn minute_now() -> u32 {
     u32::try_from(now_ms() / 60_000).unwrap_or(u32::MAX)

@@ -1,7 +1,9 @@
-//! What all nodes of a cluster have counted. Each counts what clients ask of it, so whoever is asked for metrics asks the other nodes, too, and
-//! adds up. They answer for themselves alone: no question goes round.
+//! Cluster-wide usage queries (scatter-gather).
 //!
-//! Promise: a node that does not answer is left out, and nobody waits for it for longer than [`WAIT_MAX`].
+//! Each node counts only its own clients' requests, so the node that receives a query forwards it to all other nodes
+//! and merges their results. They respond with local data only, so queries never loop.
+//!
+//! A node that does not respond is omitted, and delays the query by at most [`WAIT_MAX`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +28,7 @@ use crate::peers::frame;
 use crate::peers::handshake::{Hello, Welcome, hear, say};
 use crate::peers::membership::{Member, NodeId};
 
-/// A front's way to ask all nodes. Where there is but one it is an [`Asker`].
+/// A worker's client for usage queries over all nodes. On a single node it only wraps the [`LocalUsageClient`].
 pub(crate) struct NodesAsker {
     here: Asker,
     others: Option<Others>,
@@ -34,19 +36,19 @@ pub(crate) struct NodesAsker {
 
 struct Others {
     peers: Peers,
-    /// Answers are large at times, so only some questions are open at once.
+    /// Limits concurrent queries, because results can be large.
     turns: Semaphore,
-    /// Nodes that have not answered in time, until they are asked again.
+    /// Nodes that timed out, and the time until which they are skipped.
     silent: RefCell<BTreeMap<NodeId, Instant>>,
-    /// When the log has last said that somebody is missing.
+    /// Time of the last log line about a missing node.
     told: Cell<Option<Instant>>,
 }
 
-/// What became of a question: nothing yet, or an error.
+/// Nodes without a result: `None` if there was no response yet, otherwise the error.
 type Missing = BTreeMap<NodeId, Option<io::Error>>;
 
 impl NodesAsker {
-    /// Asks `here`, and the other nodes where there are `peers`.
+    /// Creates a client that queries `local`, and the other nodes if there are `peers`.
     #[must_use]
     pub(crate) fn new(here: Asker, peers: Option<Peers>) -> Self {
         let others = |peers| Others {
@@ -58,22 +60,22 @@ impl NodesAsker {
         Self { here, others: peers.map(others) }
     }
 
-    /// Asks this node alone.
+    /// Returns the client for this node alone.
     #[must_use]
     pub(crate) const fn here(&self) -> &Asker {
         &self.here
     }
 
-    /// What was counted.
+    /// Runs a usage query on all nodes and merges the results.
     ///
     /// # Errors
-    /// As [`Asker::ask`] says of this node. Others that cannot answer are left out.
+    /// The errors of [`LocalUsageClient::run_query`] on this node. Other nodes that fail are omitted.
     pub(crate) async fn ask(&self, question: Question) -> Result<Series, ApiError> {
         let Some(others) = &self.others else { return self.here.ask(question).await };
         let _turn = others.turns.acquire().await;
         let (mut parts, mut missing) = others.ask(&question);
         let mut series = self.here.ask(question.clone()).await?;
-        // They have as much to look through as this node had.
+        // Start the timeout only now, because the other nodes have as much data to scan as this one.
         let until = Instant::now() + WAIT_MAX;
         while let Ok(Some(answered)) = timeout_at(until, parts.join_next()).await {
             match answered {
@@ -82,7 +84,7 @@ impl NodesAsker {
                     missing.remove(&node);
                 }
                 Ok((node, Err(error))) => drop(missing.insert(node, Some(error))),
-                Err(panicked) => tracing::error!("a question to another node has failed: {panicked}"),
+                Err(panicked) => tracing::error!(error = %panicked, "usage query task for another node panicked"),
             }
         }
         others.miss(missing);
@@ -91,7 +93,8 @@ impl NodesAsker {
 }
 
 impl Others {
-    /// Asks all at once; gives back who they are as well. Questions end when their set is dropped.
+    /// Sends the query to all other nodes concurrently. Returns the tasks and the queried nodes. Dropping the set
+    /// cancels the tasks.
     fn ask(&self, question: &Question) -> (JoinSet<(NodeId, io::Result<Bytes>)>, Missing) {
         let Peers { me, membership, change, .. } = &self.peers;
         let now = Instant::now();
@@ -108,7 +111,7 @@ impl Others {
         (parts, missing)
     }
 
-    /// Notes who was left out.
+    /// Logs the omitted nodes, and backs off from those that timed out.
     fn miss(&self, missing: Missing) {
         let now = Instant::now();
         for (node, error) in missing {
@@ -117,14 +120,14 @@ impl Others {
             }
             if self.told.get().is_none_or(|told| now > told + TELL_PAUSE) {
                 self.told.set(Some(now));
-                let why = error.map_or_else(|| "it does not answer in time".to_owned(), |error| error.to_string());
-                tracing::warn!(%node, "metric sets are without what another node has counted: {why}");
+                let why = error.map_or_else(|| "timed out".to_owned(), |error| error.to_string());
+                tracing::warn!(%node, error = %why, "usage query to another node failed; the result omits its counts");
             }
         }
     }
 }
 
-/// What another node has counted, as lines.
+/// Queries another node and returns its result as usage file lines.
 async fn part_of(peers: &Peers, node: &Member, question: &Question) -> io::Result<Bytes> {
     let mut stream = peers.reach(node).await?;
     say(&mut stream, &Hello::Count).await?;
@@ -133,28 +136,28 @@ async fn part_of(peers: &Peers, node: &Member, question: &Question) -> io::Resul
         Welcome::Done => {}
         Welcome::Refused { why } => return Err(io::Error::other(why)),
         Welcome::Node(_) | Welcome::Joined | Welcome::Linked { .. } | Welcome::Forgotten { .. } => {
-            return Err(io::Error::other("it is confused"));
+            return Err(io::Error::other("unexpected handshake response"));
         }
     }
     frame::read(&mut stream, PART_BYTES_MAX).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// Tells another node, which may know it, what this one has counted.
+/// Serves a usage query from another, authenticated node with this node's counts.
 ///
 /// # Errors
-/// When it asks for what this version does not know or cannot read, or is gone.
+/// Fails if the query is invalid or unknown to this version, the usage files cannot be read, or the connection fails.
 pub(crate) async fn tell(here: &Asker, stream: &mut Channel) -> io::Result<()> {
     let question: Question = hear(stream).await?;
     let head = match here.ask(question.clone()).await {
         Ok(series) => lines(&series, &question).await.into_bytes(),
         Err(ApiError { body: ErrorBody::Coded(Code::Invalid, _), .. }) => TOO_LONG.to_vec(),
-        Err(error) => return Err(io::Error::other(format!("the meters do not answer: {:?}", error.body))),
+        Err(error) => return Err(io::Error::other(format!("the local usage query failed: {:?}", error.body))),
     };
     frame::write(stream, &Parcel { head, payload: Vec::new() }).await?;
     stream.flush().await
 }
 
-/// The lines of [`super::file`], with the minute in which a point begins.
+/// Encodes a result in the usage file format. Each point is keyed by its first minute.
 async fn lines(series: &Series, question: &Question) -> String {
     let mut lines = String::new();
     for (at, (key, value)) in series.numbers(question).enumerate() {
@@ -177,26 +180,27 @@ async fn add(series: &mut Series, question: &Question, part: &[u8]) -> Result<()
     Ok(())
 }
 
-/// Lets the rest of the front go on now and then: a shard may be on the same thread.
+/// Yields periodically, because a shard may run on the same thread.
 async fn breathe(at: usize) {
     if at % LINES_AT_ONCE == LINES_AT_ONCE - 1 {
         tokio::task::yield_now().await;
     }
 }
 
-/// How much longer than this node another one may take.
+/// Time to wait for other nodes after the local query has finished.
 const WAIT_MAX: Duration = Duration::from_millis(1500);
-/// Who has not answered in time is left alone for so long: otherwise every question would wait for it.
+/// Time for which a node is skipped after a timeout. Otherwise every query would wait for it.
 const SILENT_PAUSE: Duration = Duration::from_secs(5);
-/// Between two lines of the log about who is missing.
+/// Minimum interval between log lines about missing nodes.
 const TELL_PAUSE: Duration = Duration::from_secs(60);
-/// Questions of a front that are open at other nodes; the next one waits until one of them is answered. An answer has 20 MB at most, mostly some KB.
+/// Maximum concurrent cluster-wide queries per worker; further queries wait. A result has at most 20 MB, and usually a
+/// few KB.
 const QUESTIONS_MAX: usize = 2;
-/// What a node says whose part alone has too many points.
+/// The response of a node whose own result already has too many points.
 const TOO_LONG: &[u8] = b"too long\n";
-/// Some 0.1 ms of work.
+/// Lines processed between yields, about 0.1 ms of work.
 const LINES_AT_ONCE: usize = 1000;
-/// No line is longer than 128 bytes.
+/// Maximum size of one node's result. No line is longer than 128 bytes.
 const PART_BYTES_MAX: usize = POINTS_MAX * 128;
 
 #[cfg(test)]
@@ -209,7 +213,7 @@ mod tests {
     use crate::meters::query::Wanted;
 
     fn question(scope: Option<Scope>, wanted: Wanted) -> Question {
-        // From a minute after an hour has begun, for two hours.
+        // Two hours, starting one minute after the hour.
         Question { scope, wanted, start_s: 3660, end_s: 10_860, step_s: 3600.try_into().expect("some") }
     }
 
@@ -223,7 +227,7 @@ mod tests {
         series
     }
 
-    /// What all have together, whichever of them is asked.
+    /// Returns the merged result as each of the nodes would compute it.
     async fn together(question: &Question, nodes: &[&[(Key, u64)]]) -> Vec<Series> {
         let mut answers = Vec::new();
         for asked in 0..nodes.len() {

@@ -1,4 +1,4 @@
-//! What is asked of the meters, and the answer as it is added up.
+//! Usage queries and the accumulation of their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -10,31 +10,32 @@ use serde::{Deserialize, Serialize};
 
 use super::meter::{Key, Meter, Scope};
 
-/// What somebody wants to know.
+/// A query for usage counts. It is sent between nodes as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Question {
-    /// Whose numbers; `None` for all basins.
+    /// The account or basin to query, or `None` for all basins.
     pub(crate) scope: Option<Scope>,
-    /// Which numbers.
+    /// The data to return.
+    #[serde(rename = "wanted")]
     pub(crate) wanted: Wanted,
-    /// From this second since the Unix epoch on.
+    /// Start of the range, inclusive, in seconds since the Unix epoch.
     pub(crate) start_s: u32,
-    /// Up to this second, exclusive.
+    /// End of the range, exclusive, in seconds since the Unix epoch.
     pub(crate) end_s: u32,
     /// The width of a point in seconds.
     pub(crate) step_s: NonZeroU32,
 }
 
-/// Which numbers.
+/// The data that a query returns.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Wanted {
-    /// These meters.
+    /// The time series of these meters.
     Meters(Vec<Meter>),
-    /// The names of the basins that have any.
+    /// The names of the basins that had any activity.
     Basins,
 }
 
-/// An answer.
+/// The result of a query.
 #[derive(Debug, Default)]
 pub(crate) struct Series {
     points: BTreeMap<Meter, BTreeMap<u32, u64>>,
@@ -43,13 +44,13 @@ pub(crate) struct Series {
 }
 
 impl Question {
-    /// The minutes that begin in its range.
+    /// Returns the minutes that start within the range.
     #[must_use]
     pub(crate) const fn minutes(&self) -> Range<u32> {
         self.start_s.div_ceil(60)..self.end_s.div_ceil(60)
     }
 
-    /// Whether it is about whoever a number belongs to.
+    /// Returns true if the query covers `scope`.
     #[must_use]
     pub(crate) fn is_about(&self, scope: &Scope) -> bool {
         self.scope.as_ref().is_none_or(|wanted| wanted == scope)
@@ -57,10 +58,10 @@ impl Question {
 }
 
 impl Series {
-    /// Adds a number, if it was asked for.
+    /// Adds a count to the result if it matches the query.
     ///
     /// # Errors
-    /// 422 when the answer gets too long.
+    /// 422 if the result has too many points.
     pub(crate) fn add(
         &mut self,
         question: &Question,
@@ -72,7 +73,7 @@ impl Series {
         }
         match (&question.wanted, scope) {
             (Wanted::Basins, Scope::Account) => {}
-            // Nobody has to do anything for this one.
+            // Stored bytes are recorded without any client request, so they do not make a basin active.
             (Wanted::Basins, Scope::Basin(_)) if *meter == Meter::STORED => {}
             (Wanted::Basins, Scope::Basin(name)) => {
                 if !self.basins.contains(name) {
@@ -103,36 +104,36 @@ impl Series {
         Ok(())
     }
 
-    /// The points of a meter, in order.
+    /// Returns the points of a meter in time order.
     #[must_use]
     pub(crate) fn points(&self, meter: Meter) -> Vec<(u32, u64)> {
         self.points.get(&meter).into_iter().flatten().map(|(at_s, n)| (*at_s, *n)).collect()
     }
 
-    /// All of it, as numbers that are added to another answer to the same question.
+    /// Returns the result as entries that can be merged into another result of the same query.
     pub(crate) fn numbers<'a>(&'a self, question: &'a Question) -> impl Iterator<Item = (Key, u64)> + 'a {
         let first = question.minutes().start;
         let points = self.points.iter().flat_map(|(meter, points)| points.iter().map(move |point| (*meter, point)));
         let points = points.map(move |(meter, (at_s, n))| {
-            // A point may begin before the range does.
+            // A point may start before the range.
             ((first.max(at_s / 60), question.scope.clone().unwrap_or(Scope::Account), meter), *n)
         });
         let basin = move |name: &BasinName| ((first, Scope::Basin(name.clone()), Meter::READ_UNARY), 1);
         points.chain(self.basins.iter().map(basin))
     }
 
-    /// The names that were asked for, in order.
+    /// Returns the active basins in name order.
     #[must_use]
     pub(crate) fn into_basins(self) -> Vec<BasinName> {
         self.basins.into_iter().collect()
     }
 }
 
-/// An answer that nobody gets.
+/// Returns the error for a result with too many points.
 pub(super) fn too_long() -> ApiError {
-    let why = "the answer would have more than 200000 points: ask for a shorter range or a longer interval";
+    let why = "the result would have more than 200000 points; request a shorter range or a longer interval";
     ApiError::new(Code::Invalid, why)
 }
 
-/// Points of an answer; its text is some megabytes then.
+/// Maximum points in a result, which is then a few megabytes of text.
 pub(super) const POINTS_MAX: usize = 200_000;

@@ -1,4 +1,4 @@
-//! What is stored: asked of the shards, and written down for each basin once an hour.
+//! Storage usage: queries the shards for stored bytes, and records each basin's total once per hour.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::access::Access;
 use crate::router::Router;
 use crate::store::{By, Store, unexpected};
 
-/// Metered bytes of a basin.
+/// Returns the stored metered bytes of a basin.
 ///
 /// # Errors
-/// When a shard is busy or on its way out.
+/// Fails if a shard is busy or shutting down.
 pub(crate) async fn of_basin(store: By<'_>, router: &Router, basin: BasinId) -> Result<u64, Failure> {
     let mut sum = 0;
     for part in parts(store, router) {
@@ -25,10 +25,10 @@ pub(crate) async fn of_basin(store: By<'_>, router: &Router, basin: BasinId) -> 
     Ok(sum)
 }
 
-/// Metered bytes of a stream.
+/// Returns the stored metered bytes of a stream.
 ///
 /// # Errors
-/// As [`of_basin`], and when it is not there.
+/// Fails like [`basin_bytes`], and if the stream does not exist.
 pub(crate) async fn of_stream(
     store: By<'_>,
     router: &Router,
@@ -39,7 +39,7 @@ pub(crate) async fn of_stream(
     Ok(total(&stored(store.ask(shard, Op::MeterStorage(StorageOf::Stream(target))).await?)))
 }
 
-/// Writes down what each basin has, now and when an hour begins, for as long as it is polled.
+/// Records the stored bytes of every basin now and at the start of each hour. Never returns.
 pub(crate) async fn record_hours(store: Store, router: Router, totals: Arc<Totals>) {
     let mut look = tokio::time::interval(LOOK_PERIOD);
     let mut recorded_hour = None;
@@ -55,7 +55,7 @@ pub(crate) async fn record_hours(store: Store, router: Router, totals: Arc<Total
                 totals.add(named(&router, minute, &stored));
                 recorded_hour = Some(hour);
             }
-            Err(failure) => tracing::debug!("what is stored cannot be asked for, will try again: {failure}"),
+            Err(failure) => tracing::debug!(error = %failure, "cannot query storage usage; will retry"),
         }
     }
 }
@@ -76,12 +76,12 @@ async fn of_basins(store: By<'_>, router: &Router) -> Result<HashMap<BasinId, u6
     Ok(sums)
 }
 
-/// Who stores something.
+/// A shard that stores records.
 #[derive(Clone, Copy)]
 enum Part {
-    /// Of this node.
+    /// A shard on this node.
     Shard(ShardId),
-    /// Wherever it is owned.
+    /// A storage-class shard, on whichever node owns it.
     Class(GroupId),
 }
 
@@ -99,7 +99,7 @@ impl Part {
     }
 }
 
-/// What is stored, under the names that basins have now; those without anything say 0.
+/// Builds the usage entries under the basins' current names. An empty basin gets 0.
 fn named(router: &Router, minute: u32, stored: &HashMap<BasinId, u64>) -> Vec<(Key, u64)> {
     let mut found = Vec::new();
     let mut after = NamePrefix::empty();
@@ -117,7 +117,7 @@ fn named(router: &Router, minute: u32, stored: &HashMap<BasinId, u64>) -> Vec<(K
 }
 
 fn stored(reply: Reply) -> Vec<(BasinId, u64)> {
-    let Reply::Stored(stored) = reply else { unexpected("a look at what is stored", &reply) };
+    let Reply::Stored(stored) = reply else { unexpected("a storage usage query", &reply) };
     stored
 }
 
@@ -125,7 +125,7 @@ fn total(stored: &[(BasinId, u64)]) -> u64 {
     stored.iter().map(|(_, bytes)| bytes).sum()
 }
 
-/// How often it is looked whether an hour has begun.
+/// Interval between checks for the start of a new hour.
 const LOOK_PERIOD: Duration = Duration::from_secs(10);
-/// Basins whose names are taken at once, under a lock.
+/// Number of basins that are listed per lock acquisition.
 const PAGE_BASINS: usize = 1000;

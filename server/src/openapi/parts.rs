@@ -1,4 +1,4 @@
-//! The pieces that operations are described with, and how they look in the document.
+//! Builder for the OpenAPI description of an operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,9 +6,9 @@ use api::Code;
 use api::schema::{self, Parameter, reference};
 use serde_json::{Map, Value, json};
 
-/// One operation.
+/// The description of one API operation.
 pub(super) struct Operation {
-    /// What generated clients call it.
+    /// The `operationId`, which names the method in generated clients.
     pub(super) id: &'static str,
     tag: &'static str,
     summary: &'static str,
@@ -34,22 +34,22 @@ pub(super) const TOKENS: &str = "access tokens";
 pub(super) const METRICS: &str = "metrics";
 pub(super) const LOCATIONS: &str = "locations";
 
-/// The groups of operations.
+/// Returns the tags that group the operations.
 pub(super) fn tags() -> Value {
     json!([
-        { "name": HEALTH, "description": "The server itself." },
-        { "name": BASINS, "description": "Basins: where streams are." },
+        { "name": HEALTH, "description": "Server information, health and monitoring." },
+        { "name": BASINS, "description": "Basins, the namespaces for streams." },
         { "name": STREAMS, "description": "Streams of a basin." },
         { "name": RECORDS, "description": "Records of a stream." },
-        { "name": LEASES, "description": "One appender at a time. Not part of the S2 API." },
-        { "name": TOKENS, "description": "Who may do what." },
-        { "name": METRICS, "description": "What happened in the account, a basin or a stream." },
-        { "name": LOCATIONS, "description": "Where basins are. A server is one location." },
+        { "name": LEASES, "description": "Leases, which give one writer at a time access to a stream. Not part of the S2 API." },
+        { "name": TOKENS, "description": "Access tokens and their permissions." },
+        { "name": METRICS, "description": "Usage metrics of the account, a basin or a stream." },
+        { "name": LOCATIONS, "description": "Locations of basins. A server is a single location." },
     ])
 }
 
 impl Operation {
-    /// One whose paths begin with `/v1`: it has the errors that all of these have.
+    /// Creates an operation under `/v1`, with the errors common to all of those.
     pub(super) fn new(tag: &'static str, id: &'static str, summary: &'static str, about: &'static str) -> Self {
         let errors = [
             Code::Authn,
@@ -62,7 +62,7 @@ impl Operation {
         Self::outside(tag, id, summary, about).errors(&errors)
     }
 
-    /// One that has only the errors it names.
+    /// Creates an operation without default errors.
     pub(super) fn outside(tag: &'static str, id: &'static str, summary: &'static str, about: &'static str) -> Self {
         Self {
             id,
@@ -77,43 +77,43 @@ impl Operation {
         }
     }
 
-    /// Its query, which may be malformed.
+    /// Sets the query parameters, and adds the `bad_query` error.
     pub(super) fn query(mut self, parameters: Vec<Parameter>) -> Self {
         self.query = parameters;
         self.errors(&[Code::BadQuery])
     }
 
-    /// A header of the request.
+    /// Adds a request header.
     pub(super) fn header(mut self, header: Parameter) -> Self {
         self.headers.push(header);
         self
     }
 
-    /// It is about a basin that a header names.
+    /// Adds the `s2-basin` header and the `basin_not_found` error.
     pub(super) fn in_basin(self) -> Self {
         let about =
-            "The basin. It may be left out when the first label of the host names it, as in `my-basin.example.org`.";
+            "The basin name. May be omitted if it is the first label of the host, as in `my-basin.example.org`.";
         self.header(Parameter::optional("s2-basin", about, schema::basin_name())).errors(&[Code::BasinNotFound])
     }
 
-    /// A body in JSON that must be there.
+    /// Sets a required JSON body.
     pub(super) fn json(self, name: &str) -> Self {
         self.body(true, json!({ "application/json": { "schema": reference(name) } })).errors(&[Code::BadJson])
     }
 
-    /// A body in JSON that may be left out or null.
+    /// Sets a JSON body that may be omitted or null.
     pub(super) fn optional_json(self, name: &str) -> Self {
         let schema = schema::nullable(reference(name));
         self.body(false, json!({ "application/json": { "schema": schema } })).errors(&[Code::BadJson])
     }
 
-    /// A body of these media types. It may be too slow.
+    /// Sets a body with these media types, and adds the errors for a slow or interrupted body.
     pub(super) fn body(mut self, is_required: bool, content: Value) -> Self {
         self.body = Some(Body { is_required, content });
         self.errors(&[Code::RequestTimeout, Code::ClientHangup])
     }
 
-    /// An answer in JSON.
+    /// Adds a JSON response.
     pub(super) fn answers(self, status: u16, about: &str, schema: Value) -> Self {
         self.answers_with(
             status,
@@ -121,15 +121,15 @@ impl Operation {
         )
     }
 
-    /// An answer without a body.
+    /// Adds a response without a body.
     pub(super) fn answers_empty(self, status: u16, about: &str) -> Self {
         self.answers_with(status, json!({ "description": about }))
     }
 
-    /// An answer in JSON that says what came of a creation.
+    /// Adds a JSON response with the `s2-provision-result` header.
     pub(super) fn provisions(self, status: u16, about: &str, name: &str) -> Self {
         let result = json!({
-            "description": "What came of it.", "required": true,
+            "description": "The effect of the request on the resource.", "required": true,
             "schema": { "type": "string", "enum": ["created", "updated", "noop"] },
         });
         let content = json!({ "application/json": { "schema": reference(name) } });
@@ -137,13 +137,13 @@ impl Operation {
         self.answers_with(status, answer)
     }
 
-    /// Any answer.
+    /// Adds an arbitrary response.
     pub(super) fn answers_with(mut self, status: u16, answer: Value) -> Self {
         self.answers.insert(status.to_string(), answer);
         self
     }
 
-    /// Errors beside those that it has already.
+    /// Adds error codes.
     pub(super) fn errors(mut self, errors: &[Code]) -> Self {
         self.errors.extend(errors);
         self
@@ -174,7 +174,7 @@ impl Operation {
         let mut responses = self.answers.clone();
         for (status, codes) in by_status {
             let answer = failure(status, &codes);
-            // 409 of a lease has codes of its own beside these.
+            // The 409 response of a lease operation has its own codes in addition to these.
             let answer = match responses.remove(&status.to_string()) {
                 Some(former) => joined(former, &answer),
                 None => answer,
@@ -185,7 +185,7 @@ impl Operation {
     }
 }
 
-/// An error answer with one of these codes.
+/// Returns an error response with one of these codes.
 fn failure(status: u16, codes: &[Code]) -> Value {
     let about: Vec<String> = codes.iter().map(|code| format!("- `{}`: {}", code.as_str(), code.about())).collect();
     let codes: Vec<&str> = codes.iter().map(|code| code.as_str()).collect();
@@ -195,14 +195,14 @@ fn failure(status: u16, codes: &[Code]) -> Value {
     let is_always_there = status == Code::RateLimited.status();
     if is_always_there || status == Code::HotServer.status() {
         answer["headers"] = json!({ "retry-after-ms": {
-            "description": "When to try again, in milliseconds.", "required": is_always_there,
+            "description": "Time to wait before a retry, in milliseconds.", "required": is_always_there,
             "schema": { "type": "integer", "minimum": 0 },
         } });
     }
     answer
 }
 
-/// Two answers of one status.
+/// Merges two responses with the same status.
 fn joined(former: Value, further: &Value) -> Value {
     let text = |answer: &Value| answer["description"].as_str().unwrap_or_default().to_owned();
     let schema = |answer: &Value| answer["content"]["application/json"]["schema"].clone();
@@ -216,14 +216,14 @@ fn to_json(parameter: &Parameter, place: &str) -> Value {
     json!({ "name": name, "in": place, "description": about, "required": is_required, "schema": schema })
 }
 
-/// The parameter that a segment of a path stands for, if it is in braces.
+/// Returns the parameter for a path segment in braces, or `None` for a literal segment.
 pub(super) fn path_parameter(segment: &str) -> Option<Value> {
     let name = segment.strip_prefix('{')?.strip_suffix('}')?;
     let schema = match name {
         "basin" => schema::basin_name(),
         "stream" => schema::stream_name(),
         "id" => schema::token_id(),
-        _ => unreachable!("the templates have no other names"),
+        _ => unreachable!("unknown parameter in a path template"),
     };
     Some(
         json!({ "name": name, "in": "path", "required": true, "description": schema["description"], "schema": schema }),

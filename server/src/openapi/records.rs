@@ -1,4 +1,4 @@
-//! Operations on the records of a stream, and on its lease: what they mean and how they answer.
+//! OpenAPI descriptions of the record and lease operations.
 
 use api::Code::{
     BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, HotServer, Invalid, Other,
@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 use super::parts::{LEASES, Operation, RECORDS};
 use crate::encryption;
 
-/// What `s2-format` may say.
+/// Returns the `s2-format` header parameter.
 fn format() -> Parameter {
-    let about = "How names and values of headers, and bodies, stand in JSON: as text (`raw`, the default; what is not UTF-8 is \
-        shown as U+FFFD) or in base64. `json` and `json-binsafe` are older names of the two.";
+    let about = "Encoding of record bodies, header names and header values in JSON: `raw` (the default) for text, with \
+     invalid UTF-8 replaced by U+FFFD, or `base64`. `json` and `json-binsafe` are older names for these two.";
     let names = ["raw", "base64", "json", "json-binsafe"];
     Parameter::optional("s2-format", about, json!({ "type": "string", "enum": names, "default": "raw" }))
 }
 
 fn encryption_key() -> Parameter {
-    let about = "The key of the records: base64 of 32 bytes. Needed where the stream has a cipher, ignored elsewhere. It is never \
-        stored.";
+    let about = "The encryption key: 32 bytes in Base64. Required if the stream has a cipher, and ignored otherwise. The \
+     server never stores it.";
     let schema = json!({
         "type": "string", "contentEncoding": "base64", "pattern": "^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$",
         "minLength": encryption::HEADER_BYTES_MAX, "maxLength": encryption::HEADER_BYTES_MAX,
@@ -30,10 +30,10 @@ fn encryption_key() -> Parameter {
     Parameter::optional("s2-encryption-key", about, schema)
 }
 
-/// JSON in a header: its schema sees text, and beside that stands what the text may be.
+/// Returns the `s2-stream-config` header parameter. Its schema is a string, with a content schema for the JSON inside.
 fn stream_config() -> Parameter {
     let about =
-        "A `StreamConfigInput` in JSON. It counts if this request creates the stream, and is ignored otherwise.";
+        "A `StreamConfigInput` in JSON. Applies if this request creates the stream, and is ignored otherwise.";
     Parameter::optional(
         "s2-stream-config",
         about,
@@ -43,7 +43,7 @@ fn stream_config() -> Parameter {
     )
 }
 
-/// What all operations on records have in common.
+/// Creates an operation with the header and errors common to all record operations.
 fn on_records(id: &'static str, summary: &'static str, about: &'static str) -> Operation {
     Operation::new(RECORDS, id, summary, about).in_basin().errors(&[
         BadPath,
@@ -55,35 +55,35 @@ fn on_records(id: &'static str, summary: &'static str, about: &'static str) -> O
     ])
 }
 
-/// Bytes that no JSON Schema describes.
+/// Returns the schema of binary content, which JSON Schema cannot describe.
 fn opaque(about: &str) -> Value {
     json!({ "schema": { "type": "string", "format": "binary", "description": about } })
 }
 
 fn condition_failed() -> Value {
     json!({
-        "description": "A condition of the append failed: the token in force is another, or the next number is. Nothing was \
-            appended. There is no `code`.",
+        "description": "An append condition failed: the fencing token or the next sequence number does not match. Nothing was \
+         appended. The body has no `code`.",
         "content": { "application/json": { "schema": reference("AppendConditionFailed") } },
     })
 }
 
 pub(super) fn append() -> Operation {
-    let about = "Appends a batch as one, and answers once it is durable. The content type says how the batch comes: JSON, the \
-        protobuf message `s2.v1.AppendInput`, or `s2s/proto` for a session: frames of batches one way, frames of acks the \
-        other, both open at once. `accept` says how a single answer comes. A stream that is missing is created where its basin \
-        says so. A session that was opened is answered 200; what fails later stands in its last frame.";
+    let about = "Appends a batch atomically, and returns once it is durable. The content type selects the input: JSON, the \
+     protobuf message `s2.v1.AppendInput`, or `s2s/proto` for a bidirectional session that streams batches in \
+     and acks out. `accept` selects the format of a unary response. A missing stream is created if its basin is \
+     configured for that. An opened session has status 200, and a later failure is reported in its last frame.";
     let input = json!({
         "application/json": { "schema": reference("AppendInput") },
         "application/protobuf": opaque("`s2.v1.AppendInput`; `application/x-protobuf` is the same."),
         "s2s/proto": opaque("Frames, each with an `s2.v1.AppendInput`."),
     });
     let ack = json!({
-        "description": "The batch is durable; or the session is open.",
+        "description": "The batch is durable, or the session is open.",
         "content": {
             "application/json": { "schema": reference("AppendAck") },
             "application/protobuf": opaque("`s2.v1.AppendAck`."),
-            "s2s/proto": opaque("Frames, each with an `s2.v1.AppendAck`; after a failure a last one with status and error."),
+            "s2s/proto": opaque("Frames, each with an `s2.v1.AppendAck`. After a failure, the last frame has the status and error."),
         },
         "headers": streaming_headers(),
     });
@@ -98,28 +98,30 @@ pub(super) fn append() -> Operation {
 }
 
 pub(super) fn read() -> Operation {
-    let about = "Reads records from a start on. `accept` says how: JSON, the protobuf message `s2.v1.ReadBatch`, or \
-        `text/event-stream` for events (`batch`, `ping`, `error`, and `[DONE]` at the end). The content type `s2s/proto`, on a \
-        request without a body, asks for a session of frames instead. A single answer has what is there up to the limits, and \
-        waits for at least one record where `wait` says so. Events and sessions go on until a limit is reached; without limits \
-        they follow the stream for ever.";
+    let about = "Reads records from a start position. `accept` selects the format: JSON, the protobuf message \
+     `s2.v1.ReadBatch`, or `text/event-stream` for server-sent events (`batch`, `ping`, `error`, and `[DONE]` \
+     at the end). The content type `s2s/proto`, on a request without a body, selects a session of frames \
+     instead. A unary response contains the available records up to the limits; with `wait`, it waits for at \
+     least one record. Events and sessions continue until a limit is reached, and follow the stream \
+     indefinitely if there is none.";
     let batch = json!({
-        "description": "Records; or the session is open.",
+        "description": "The records, or the session is open.",
         "content": {
             "application/json": { "schema": reference("ReadBatch") },
             "application/protobuf": opaque("`s2.v1.ReadBatch`."),
-            "text/event-stream": { "schema": { "type": "string", "description": "Events. The data of a `batch` is a `ReadBatch`; \
-                its id is `seq_num,count,bytes`, for `last-event-id`. A `ping` comes at the tail, every 5 to 15 seconds." } },
-            "s2s/proto": opaque("Frames, each with an `s2.v1.ReadBatch`; after a failure a last one with status and error."),
+            "text/event-stream": { "schema": { "type": "string", "description": "Server-sent events. The data of a `batch` event is a `ReadBatch`, and its ID is \
+             `seq_num,count,bytes`, for use in `last-event-id`. At the tail, a `ping` event is sent every 5 to \
+             15 seconds." } },
+            "s2s/proto": opaque("Frames, each with an `s2.v1.ReadBatch`. After a failure, the last frame has the status and error."),
         },
         "headers": streaming_headers(),
     });
     let unwritten = json!({
-        "description": "The start lies at the tail or beyond it, and the read may not wait. There is no `code`.",
+        "description": "The start position is at or beyond the tail, and the read may not wait. The body has no `code`.",
         "content": { "application/json": { "schema": reference("TailResponse") } },
     });
-    let resume = "With events: the id of the last one that came. The read goes on behind it, and what came before counts \
-        towards the limits.";
+    let resume = "For server-sent events: the ID of the last event received. The read resumes after it, and the records \
+     already delivered count towards the limits.";
     on_records("read", "Read records", about)
         .query(ReadQuery::parameters())
         .header(format())
@@ -135,7 +137,7 @@ pub(super) fn read() -> Operation {
         .errors(&[Invalid, DecryptionFailed])
 }
 
-/// Headers of sessions; single answers do not have them.
+/// Returns the response headers that only sessions have.
 fn streaming_headers() -> Value {
     json!({
         "cache-control": { "description": "On sessions: `no-cache, no-transform`.", "schema": { "type": "string" } },
@@ -144,14 +146,15 @@ fn streaming_headers() -> Value {
 }
 
 pub(super) fn check_tail() -> Operation {
-    let about = "Where the next record goes. All that was acknowledged before lies before it.";
+    let about = "Returns the position of the next record. All previously acknowledged records precede it.";
     on_records("check_tail", "Check the tail", about).answers(200, "The tail.", reference("TailResponse"))
 }
 
 pub(super) fn first_form() -> Operation {
-    let about = "The call of S2's first public page, for clients as old as that: names, values and bodies are base64, whatever \
-        the content type. Where no access tokens are required it makes a basin that is missing, which makes its streams.";
-    Operation::new(RECORDS, "append_first_form", "Append records, the first form", about)
+    let about = "The append call from S2's first public documentation, for old clients. Header names, header values and \
+     bodies are Base64, regardless of the content type. If the server does not require access tokens, a missing \
+     basin is created, and that basin creates streams on append.";
+    Operation::new(RECORDS, "append_first_form", "Append records (legacy format)", about)
         .header(encryption_key())
         .header(stream_config())
         .body(true, json!({ "application/json": { "schema": reference("FirstFormInput") } }))
@@ -172,37 +175,37 @@ pub(super) fn lease(method: &Method) -> Operation {
         ])
     };
     match *method {
-        Method::GET => named("inspect_lease", "See who has the lease", "It does not tell the token.").answers(
+        Method::GET => named("inspect_lease", "Inspect the lease", "Returns the lease without its token.").answers(
             200,
-            "Who has it, if anybody has.",
+            "The active lease, if any.",
             reference("LeaseStatus"),
         ),
         Method::POST => {
-            let about = "Gives the lease to the caller, with a fresh fencing token that is in force from now on; whoever had \
-                another one can append with it no more. While somebody has the lease, the caller waits, then gets 409.";
+            let about = "Grants the lease and sets a new fencing token, so that appends with an earlier token are rejected. \
+             While another client holds the lease, the request waits for up to `wait_ms` and then returns 409.";
             named("acquire_lease", "Acquire the lease", about)
                 .json("AcquireLeaseRequest")
-                .answers(200, "The caller has it.", reference("AcquiredLease"))
-                .answers(409, "- `lease_held`: somebody else has it.", reference("LeaseHeld"))
+                .answers(200, "The lease was granted.", reference("AcquiredLease"))
+                .answers(409, "- `lease_held`: another client holds the lease.", reference("LeaseHeld"))
                 .errors(&[Invalid, Other])
         }
         Method::PUT => {
-            named("renew_lease", "Renew the lease", "Makes it hold for its duration, or another one, from now on.")
+            named("renew_lease", "Renew the lease", "Extends the lease from now by its duration, or by a new one.")
                 .json("RenewLeaseRequest")
-                .answers(200, "It holds for longer.", reference("Lease"))
+                .answers(200, "The lease was renewed.", reference("Lease"))
                 .answers(409, LOST, reference("LeaseLost"))
                 .errors(&[Invalid])
         }
         _ => {
-            let mut token = schema::fencing_token("The token that came with the lease.");
+            let mut token = schema::fencing_token("The token that was returned with the lease.");
             token["minLength"] = 1.into();
-            named("release_lease", "Release the lease", "Gives it back; its token is in force no more.")
-                .query(vec![Parameter::required("token", "The token that came with the lease.", token)])
-                .answers_empty(204, "It is given back.")
+            named("release_lease", "Release the lease", "Releases the lease and invalidates its token.")
+                .query(vec![Parameter::required("token", "The token that was returned with the lease.", token)])
+                .answers_empty(204, "The lease was released.")
                 .answers(409, LOST, reference("LeaseLost"))
                 .errors(&[Invalid])
         }
     }
 }
 
-const LOST: &str = "- `lease_lost`: the token is of no lease that is in force.";
+const LOST: &str = "- `lease_lost`: the token does not belong to an active lease.";

@@ -1,4 +1,4 @@
-//! Operations about the server itself: who it is, how it is, what it measures.
+//! OpenAPI descriptions of the server's own endpoints: root page, health checks, metrics and this document.
 
 use api::Code::{Authn, PermissionDenied};
 use serde_json::{Value, json};
@@ -15,19 +15,19 @@ pub(super) fn about() -> Operation {
         "name": text(), "version": text(), "commit": text(), "api": text(), "openapi": text(), "documentation": text(),
         "api_documentation": text(),
     });
-    let keys = properties.as_object().expect("written above").keys().cloned().collect::<Vec<_>>();
-    let answer = json!({ "description": "Who it is.", "content": {
+    let keys = properties.as_object().expect("the literal above is an object").keys().cloned().collect::<Vec<_>>();
+    let answer = json!({ "description": "The server's name, version and links.", "content": {
         "text/plain": { "schema": text() },
         "application/json": { "schema": { "type": "object", "required": keys, "properties": properties } },
     } });
-    let about = "For whoever comes across the port: name, version, and where the API and its documentation are. JSON for those who \
-        accept `application/json`, else text.";
-    Operation::outside(HEALTH, "about", "Who this is", about).answers_with(200, answer)
+    let about = "Returns the server's name and version, and the locations of the API and its documentation. The response is \
+     JSON if the client accepts `application/json`, and plain text otherwise.";
+    Operation::outside(HEALTH, "about", "Get server information", about).answers_with(200, answer)
 }
 
 pub(super) fn health() -> Operation {
-    let about = "For load balancers and scripts. The paths `/health` and `/ping` are the same.";
-    Operation::outside(HEALTH, "health", "Whether it serves", about)
+    let about = "Health check for load balancers and scripts. `/health` and `/ping` are equivalent.";
+    Operation::outside(HEALTH, "health", "Check health", about)
         .answers_with(200, plain(WELL))
         .answers_with(503, plain(NOT_SERVING))
 }
@@ -35,13 +35,13 @@ pub(super) fn health() -> Operation {
 pub(super) fn live() -> Operation {
     let about = "Liveness check. Succeeds from the start of the process, including recovery, the wait for a cluster, \
         and shutdown.";
-    Operation::outside(HEALTH, "livez", "Whether it lives", about).answers_with(200, plain("It lives: `OK`."))
+    Operation::outside(HEALTH, "livez", "Check liveness", about).answers_with(200, plain("The process is alive: `OK`."))
 }
 
 pub(super) fn ready() -> Operation {
     let about = "Readiness check for load balancers. Succeeds while requests for Native streams succeed through this \
         node. A full log, a bucket outage or a leadership transfer does not fail it.";
-    Operation::outside(HEALTH, "readyz", "Whether it takes requests", about)
+    Operation::outside(HEALTH, "readyz", "Check readiness", about)
         .answers_with(200, plain(WELL))
         .answers_with(503, plain(NOT_SERVING))
 }
@@ -57,15 +57,15 @@ pub(super) fn caught_up() -> Operation {
 const NOT_SERVING: &str = "The node is starting or stopping, or some group has had no reachable leader that can commit \
     for 3 seconds. The body gives the reason.";
 const WELL: &str =
-    "It serves: `OK`, and behind it a line for each thing that somebody should look at, such as a log that is full.";
+    "The node is serving: `OK`, followed by one line for each condition that needs attention, such as a full log.";
 
 pub(super) fn scrape() -> Operation {
     let page = json!({
-        "description": "The text format of Prometheus, version 0.0.4.",
+        "description": "The Prometheus text format, version 0.0.4.",
         "content": { "text/plain": { "schema": { "type": "string" } } },
     });
-    let about = "What the server measures of itself, for a monitoring system. Where tokens are required it needs one, unless the \
-        settings open it.";
+    let about = "Returns the server's metrics for a monitoring system. If the server requires tokens, so does this \
+     endpoint, unless `--metrics-no-auth` is set.";
     Operation::outside(HEALTH, "scrape", "Metrics of the server", about)
         .answers_with(200, page)
         .errors(&[Authn, PermissionDenied])
@@ -73,7 +73,8 @@ pub(super) fn scrape() -> Operation {
 
 pub(super) fn openapi() -> Operation {
     let about =
-        "What this server answers, as OpenAPI 3.1. It needs no token and is served while the server stops, too.";
+        "Returns the OpenAPI 3.1 description of this server. It needs no token and is also served during \
+         shutdown.";
     Operation::outside(HEALTH, "openapi", "This document", about).answers(
         200,
         "An OpenAPI document.",

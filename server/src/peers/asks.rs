@@ -1,7 +1,7 @@
-//! Requests that another node has to answer, since it leads the group that they are for.
+//! Request forwarding: requests for a group that another node leads are sent to that node.
 //!
-//! Promise: each is answered once. When a node is not heard of again, or leads no more, the log of this one says what became of the appends that it was
-//! asked for. Of other changes the answer is that nobody knows.
+//! Every forwarded request gets exactly one reply. If the connection is lost or the node stops leading, the outcome of
+//! a forwarded append is resolved from this node's own log (ADR 0025). Other writes fail with an indeterminate result.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,22 +19,23 @@ use tokio::sync::Notify;
 use super::handshake::Protocols;
 use super::outbox::Outbox;
 
-/// Those of one front.
+/// The forwarded requests of one worker.
 pub(crate) struct Asks {
     me: ReplicaId,
     leaders: Arc<Leaders>,
-    /// By node.
+    /// The outbox of the forwarding connection to each peer.
     lines: BTreeMap<ReplicaId, Rc<Outbox>>,
     open: RefCell<BTreeMap<u64, Asked>>,
-    /// Number of follows in `open`.
+    /// Number of follows in `in_flight`.
     follows_count: Cell<usize>,
-    /// The first of them has come.
+    /// Notified when `in_flight` stops being empty.
     came: Notify,
-    /// To which node the appends of a session go, or none: they would overtake each other on another way.
+    /// The node to which each session's appends go, or `None` for this node. A session keeps one route, because appends
+    /// on different routes could be reordered.
     sessions: RefCell<BTreeMap<SessionId, Option<ReplicaId>>>,
-    /// Sessions that have lost appends with their way: nothing behind those may be appended.
+    /// Sessions that lost appends when their connection failed. Their later appends must be rejected.
     broken: RefCell<BTreeSet<SessionId>>,
-    /// The number of the next append.
+    /// The number for the next forwarded append.
     next_number: Cell<u64>,
 }
 
@@ -42,34 +43,35 @@ struct Asked {
     to: ReplicaId,
     group: Option<GroupId>,
     sent_us: u64,
-    /// Whether it may have changed something.
+    /// True if the request may have changed state.
     changes: bool,
-    /// Of an append.
+    /// Identifies an append in the log. `None` for other requests.
     origin: Option<Origin>,
     is_follow: bool,
-    /// The node did not lead the group when that was last looked at.
+    /// True if the target was not the group's leader at the previous check.
     is_doubtful: bool,
 }
 
-/// What became of a request that was to be sent.
+/// The result of trying to forward a request.
 pub(crate) enum Sent {
-    /// It is on its way.
+    /// The request is queued for sending.
     Gone,
-    /// It was not sent, and here is the answer.
+    /// The request was not sent, and fails with this reply.
     Answered(Reply),
-    /// The other node does not keep up: try again later.
+    /// Backpressure: the peer is not keeping up, so the caller must retry later.
     Full(Op),
 }
 
-/// What has come of a request.
+/// The outcome of a forwarded request.
 pub(crate) enum Outcome {
     Answered(Reply),
-    /// An append whose node is not heard of any more, and when it was sent: see [`Op::Recall`].
+    /// An append with an unknown outcome, and the time in microseconds at which it was sent. See [`Op::Recall`].
     Open(Origin, u64),
 }
 
 impl Asks {
-    /// `first_number` is none that any front of this node has come near, in this life or an earlier one.
+    /// Creates the forwarder. `first_number` must be far from the append numbers of every other worker of this node,
+    /// including those of earlier incarnations.
     pub(crate) fn new(
         me: ReplicaId,
         leaders: Arc<Leaders>,
@@ -89,19 +91,19 @@ impl Asks {
         }
     }
 
-    /// Waits until a node is asked something.
+    /// Waits until at least one request is in flight.
     pub(crate) async fn any(&self) {
         while self.open.borrow().is_empty() {
             self.came.notified().await;
         }
     }
 
-    /// What goes to each node.
+    /// Returns the outbox for each peer.
     pub(crate) fn lines(&self) -> impl Iterator<Item = (ReplicaId, Rc<Outbox>)> + '_ {
         self.lines.iter().map(|(id, line)| (*id, Rc::clone(line)))
     }
 
-    /// The node that has to be asked; `None` when it is this one.
+    /// Returns the node that must handle `op`, or `None` if this node handles it.
     pub(crate) fn way(&self, op: &Op) -> Option<ReplicaId> {
         let leader = || op.group().and_then(|group| self.leaders.elsewhere(group));
         if let Op::Append(Append { session: Some(session), .. }) = op {
@@ -110,7 +112,7 @@ impl Asks {
         leader()
     }
 
-    /// Sends a request. `token` comes back with the answer.
+    /// Forwards a request. The peer's response carries the same `token`.
     pub(crate) fn send(&self, to: ReplicaId, token: u64, now_us: u64, mut op: Op) -> Sent {
         let line = self.lines.get(&to).filter(|line| line.is_up());
         let Some(line) = line else { return Sent::Answered(Reply::Failed(Unavailable::NotLeading.into())) };
@@ -144,12 +146,12 @@ impl Asks {
         Sent::Gone
     }
 
-    /// Makes sure that an append is found again in the log.
+    /// Tags an append with its origin, so that it can be found in the log later.
     fn mark(&self, op: &mut Op) -> Option<Origin> {
         let Op::Append(append) = op else { return None };
         let (group, number) = (append.target.group, self.next_number.get());
         if group.is_of_class() {
-            // No log of this node has it.
+            // A storage-class append never appears in this node's log.
             return None;
         }
         self.next_number.set(number.wrapping_add(1));
@@ -158,7 +160,7 @@ impl Asks {
         Some(origin)
     }
 
-    /// Nobody waits for the answer any more.
+    /// Cancels a request whose client no longer waits for the reply.
     pub(crate) fn forget(&self, token: u64) {
         let Some(asked) = self.remove(token) else { return };
         if asked.is_follow {
@@ -166,7 +168,7 @@ impl Asks {
         }
     }
 
-    /// A session is over; true when its appends went to another node.
+    /// Ends a session. Returns true if its appends were forwarded to another node.
     pub(crate) fn end_session(&self, session: SessionId) -> bool {
         self.broken.borrow_mut().remove(&session);
         let Some(Some(to)) = self.sessions.borrow_mut().remove(&session) else { return false };
@@ -174,18 +176,18 @@ impl Asks {
         true
     }
 
-    /// Takes an answer, with its times on this node's clock; `None` when nobody waits for it.
+    /// Completes a request, and converts the times in its reply to the local clock. Returns `None` if it was cancelled.
     pub(crate) fn answered(&self, token: u64, mut reply: Reply) -> Option<Reply> {
         let asked = self.remove(token)?;
         if let Reply::Appended(appended) = &mut reply {
             appended.times = shifted(appended.times, |us| us + asked.sent_us);
         }
-        // That node stops, not this one: another is about to lead.
+        // The peer is draining, not this node, so another leader is about to take over.
         let stops = matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::Draining)));
         Some(if stops { Reply::Failed(Unavailable::NotLeading.into()) } else { reply })
     }
 
-    /// A node is not heard of any more: what comes of all that it was asked.
+    /// Handles the loss of the connection to `node`, and returns the outcome of each request in flight to it.
     pub(crate) fn lost(&self, node: ReplicaId) -> Vec<(u64, Outcome)> {
         let sessions = self.sessions.borrow();
         self.broken
@@ -194,7 +196,9 @@ impl Asks {
         self.give_up(|asked| asked.to == node)
     }
 
-    /// What comes of all that is asked of nodes which do not lead any more and have said nothing about it. Called now and then.
+    /// Abandons the requests whose target was not the leader in two consecutive calls, and returns their outcomes.
+    ///
+    /// Called periodically.
     pub(crate) fn look(&self) -> Vec<(u64, Outcome)> {
         self.give_up(|asked| {
             let leads = asked.group.is_none_or(|group| self.leaders.of(group) == Some(asked.to));
@@ -221,7 +225,7 @@ impl Asks {
     }
 }
 
-/// Times of an append as they travel: from when it came to the node that has it.
+/// Makes an append's times relative to its arrival at the leader, which is the form that is sent between nodes.
 pub(crate) fn relative(times: AppendTimes) -> AppendTimes {
     shifted(times, |us| us.saturating_sub(times.arrived_us))
 }

@@ -1,7 +1,10 @@
-//! Certificates of the operator's own on connections between nodes (ADR 0028). They say who may connect. Which node that is, its key says as
-//! ever, by signing the connection: so they are renewed without a word to the cluster.
+//! Mutual TLS between nodes with certificates from the operator's own CA (ADR 0028).
 //!
-//! They are those of the whole process, a server or a command: no connection can be made around them.
+//! A certificate only decides who may connect. A node's identity is still its own key, with which it signs a channel
+//! binding of the connection. Certificates can therefore be renewed without a membership change.
+//!
+//! The certificates are global to the process, whether it is a server or a command, so that no connection can bypass
+//! them.
 
 use std::error::Error;
 use std::io;
@@ -23,57 +26,64 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use super::identity::{Fingerprint, Identity, SERVER_NAME};
 use crate::certificates::{Certificates, Contents, Files, Renewed as _, named};
 
-/// What this end shows, and what it asks of the other.
+/// This process's peer certificate, and the verifiers for the other end's certificate.
 pub(crate) struct Certified {
     own: CertificateDer<'static>,
     pub(super) shown: Arc<SingleCertAndKey>,
-    /// None while not all nodes have certificates.
+    /// `None` without `--peer-ca`, as while certificates are being rolled out to the nodes.
     pub(super) authority: Option<Authority>,
 }
 
-/// Proves certificates of the other end.
+/// Verifies the other end's certificate against the CA.
 pub(super) struct Authority {
     pub(super) of_servers: Arc<dyn ServerCertVerifier>,
     pub(super) of_clients: Arc<dyn ClientCertVerifier>,
 }
 
-/// What only the two ends of one connection know, another for each of them (RFC 8446, 7.5).
+/// A channel binding: keying material that only the two ends of one connection know (RFC 8446, section 7.5).
+///
+/// Each end has its own value.
 pub(super) type Binding = [u8; 32];
 
 impl Certified {
-    /// Puts in force what `peer-cert`, `peer-key` and `peer-ca` name, if anything. Once, before the first connection.
+    /// Loads and activates the files in `peer-cert`, `peer-key` and `peer-ca`, if they are set.
+    ///
+    /// Call this once, before the first connection.
     ///
     /// # Errors
-    /// When a file is missing, or other nodes would refuse what is in it. The text is for the operator.
+    ///
+    /// A message for the operator, if a file is missing or other nodes would reject its contents.
     pub(crate) fn load([cert, key, ca]: [&Path; 3]) -> Result<Option<Arc<Certificates<Self>>>, String> {
         let files = match (named(cert), named(key), named(ca)) {
             (None, None, None) => return Ok(None),
             (Some(cert), Some(key), ca) => Files { setting: "peer-cert", cert, key, ca },
-            _ => return Err("peer-cert and peer-key belong together, and peer-ca needs both".to_owned()),
+            _ => return Err("peer-cert and peer-key must be set together, and peer-ca requires both".to_owned()),
         };
         let certificates = Certificates::read(files, Self::of)?;
-        assert!(OF_PROCESS.set(Arc::clone(&certificates)).is_ok(), "a process has one set of them");
+        assert!(OF_PROCESS.set(Arc::clone(&certificates)).is_ok(), "peer certificates are loaded only once");
         Ok(Some(certificates))
     }
 
-    /// The others look for this node at an address: from now on its certificate has to be for that.
+    /// Requires the certificate, now and after every reload, to be valid for this node's member address.
     ///
     /// # Errors
-    /// When it is not. The text is for the operator.
+    ///
+    /// A message for the operator, if the current certificate is not valid for `address`.
     pub(crate) fn must_name(address: &str) -> Result<(), String> {
         OWN_ADDRESS.get_or_init(|| address.to_owned());
         OF_PROCESS.get().map_or(Ok(()), |certificates| certificates.read_again())
     }
 
-    /// For the next connection.
+    /// Returns the active certificates, for use in a new connection.
     pub(crate) fn in_force() -> Option<Arc<Self>> {
         OF_PROCESS.get().map(|certificates| certificates.in_force())
     }
 
-    /// Proves that the certificate names the host of an address.
+    /// Verifies that the certificate is valid for the host in `address`.
     ///
     /// # Errors
-    /// With what it names instead.
+    ///
+    /// If it is not. The error lists the names in the certificate.
     pub(crate) fn is_for(&self, address: &str) -> Result<(), Box<dyn Error>> {
         Ok(verify_server_name(&ParsedCertificate::try_from(&self.own)?, &name_in(address))?)
     }
@@ -81,8 +91,9 @@ impl Certified {
     fn of(files: &Files, Contents { chain, key, roots }: Contents) -> Result<Self, String> {
         let refused = |why: Box<dyn Error>| {
             format!(
-                "other nodes would refuse the certificate in {}: {why}. It has to be valid now, signed by one in peer-ca, for servers and \
-                 clients, and for the address of this node",
+                "other nodes would reject the certificate in {}: {why}. It must be currently valid, signed by a \
+                 CA in peer-ca, usable for both server and client authentication, and issued for this node's \
+                 address",
                 files.cert.display()
             )
         };
@@ -96,7 +107,9 @@ impl Certified {
 }
 
 impl Authority {
-    /// Links stay open for months: a bad certificate would else be found out when one has broken.
+    /// Creates the verifiers, and checks that they accept this process's own `chain`.
+    ///
+    /// Connections stay open for months, so a bad certificate would otherwise be noticed only after one has failed.
     fn that_takes(chain: &[CertificateDer<'_>], roots: Arc<RootCertStore>) -> Result<Self, Box<dyn Error>> {
         let (provider, now) = (Arc::new(ring::default_provider()), UnixTime::now());
         let (own, between) = chain.split_first().expect("a chain is not empty");
@@ -115,22 +128,25 @@ impl Authority {
     }
 }
 
-/// What the certificate of whoever is at an address has to be for.
+/// Returns the name for which the certificate of the node at `address` must be valid.
 pub(super) fn name_in(address: &str) -> ServerName<'static> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned()).or_else(|_| SERVER_NAME.try_into()).expect("a name")
 }
 
-/// A node's word that this end of a connection is its own: `signature_bytes u8 | signature | its certificate`.
+/// Signs a channel binding with the node's key, to show that this end of the connection belongs to the node.
+///
+/// The format is `signature_bytes: u8 | signature | node certificate`.
 pub(super) fn vouch(me: &Identity, binding: &Binding) -> io::Result<Vec<u8>> {
     let key = ring::sign::any_ecdsa_type(&me.key).map_err(io::Error::other)?;
     let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
-    let signer = signer.ok_or_else(|| io::Error::other("node.pem has a key that no node has made"))?;
+    let signer = signer.ok_or_else(|| io::Error::other("node.pem does not contain an ECDSA P-256 key generated by Millrace"))?;
     let signature = signer.sign(binding).map_err(io::Error::other)?;
-    Ok([&[u8::try_from(signature.len()).expect("two numbers of 32 bytes")], &signature[..], &me.certificate].concat())
+    Ok([&[u8::try_from(signature.len()).expect("a P-256 signature is shorter than 256 bytes")], &signature[..], &me.certificate].concat())
 }
 
-/// Whose word that is; `None` when it is nobody's, or was given for something else.
+/// Returns the fingerprint of the node that signed `binding`, or `None` if the attestation is invalid or is for another
+/// binding.
 pub(super) fn voucher(word: &[u8], binding: &Binding) -> Option<Fingerprint> {
     let (signature_bytes, rest) = word.split_first()?;
     let (signature, certificate) = rest.split_at_checked(usize::from(*signature_bytes))?;
@@ -153,7 +169,7 @@ mod tests {
             [(); 2].map(|()| Identity::of(tempfile::tempdir().expect("a directory").path()).expect("made"));
         let word = vouch(&me, &[1; 32]).expect("signed");
         assert_eq!(voucher(&word, &[1; 32]), Some(me.fingerprint()));
-        assert_eq!(voucher(&word, &[2; 32]), None, "somebody between has two connections");
+        assert_eq!(voucher(&word, &[2; 32]), None, "a man in the middle has two different bindings");
         let posing = Identity { certificate: other.certificate.clone(), key: me.key.clone_key() };
         assert_eq!(voucher(&vouch(&posing, &[1; 32]).expect("signed"), &[1; 32]), None);
         assert!((0..word.len()).all(|bytes| voucher(&word[..bytes], &[1; 32]).is_none()));

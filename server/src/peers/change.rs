@@ -1,5 +1,7 @@
-//! The nodes of a cluster change: one is lost for good, and another takes its place (`millrace cluster replace`), or there are more of them, or fewer.
-//! Each records that while it serves, and listens to the lost one no more; the rest is in force after its next start.
+//! Membership changes on a running node: replacing, adding or removing a member.
+//!
+//! A node records the new membership while it serves, and immediately fences any node that was removed or replaced. The
+//! rest of the change takes effect at its next start.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -8,7 +10,7 @@ use replication::PeerFilter;
 
 use super::membership::{Mark, Membership};
 
-/// What has changed since this node was started.
+/// The membership change that this node has recorded since it started, if any.
 #[derive(Debug)]
 pub(crate) struct Change {
     data: PathBuf,
@@ -16,7 +18,7 @@ pub(crate) struct Change {
     initial_filter: PeerFilter,
     /// The recorded change and the filter that follows from it. A process records at most one change.
     recorded: OnceLock<(Membership, PeerFilter)>,
-    /// Held while something is recorded: others may come through other fronts.
+    /// Serializes recording, because requests can arrive on several workers.
     recording: Mutex<()>,
 }
 
@@ -45,10 +47,11 @@ impl Change {
         self.recorded.get().map(|(next, _)| next)
     }
 
-    /// Records what the cluster is from now on. `now` is in force.
+    /// Durably records `next` as the membership for the next start. `current` is the active membership.
     ///
     /// # Errors
-    /// When it does not follow from what is in force, or cannot be recorded. The text is for the operator.
+    ///
+    /// A message for the operator, if `next` is not a valid step from `current` or cannot be written.
     pub(crate) fn take(&self, now: &Membership, next: &Membership) -> Result<(), String> {
         let _recording = self.recording.lock().unwrap_or_else(PoisonError::into_inner);
         let recorded = Membership::load(&self.data)?;
@@ -57,16 +60,16 @@ impl Change {
             return Ok(());
         }
         if !is_recorded && recorded.as_ref() != Some(now) {
-            return Err(format!("it has recorded a different membership change. {FINISH_OTHER_CHANGE}"));
+            return Err(format!("the node has recorded a different membership change. {FINISH_OTHER_CHANGE}"));
         }
         if !now.precedes(next) {
             let (active, next) = (now.configuration().id(), next.configuration().id());
             return Err(format!(
-                "configuration {next} cannot follow its configuration {active}. {FINISH_OTHER_CHANGE}"
+                "configuration {next} cannot follow the node's configuration {active}. {FINISH_OTHER_CHANGE}"
             ));
         }
         // A retry writes the file again, because an attempt can fail between the rename and the directory sync.
-        next.record(&self.data).map_err(|error| format!("it cannot record it: {error}"))?;
+        next.record(&self.data).map_err(|error| format!("the node cannot write the new membership to disk: {error}"))?;
         self.recorded.get_or_init(|| {
             let mut filter = self.initial_filter.clone();
             filter.record(&next.configuration());
@@ -75,25 +78,25 @@ impl Change {
         Ok(())
     }
 
-    /// Whether it would begin without a say, as it has taken the place of another.
+    /// Returns the marker that keeps this node non-voting because it replaces another node.
     #[must_use]
     pub(crate) fn newcomer(&self) -> Mark {
         Mark::newcomer(&self.data)
     }
 
-    /// Whether it would begin without a say, as a part of its log was damaged.
+    /// Returns the marker that keeps this node non-voting because its log was corrupt or its data directory stale.
     #[must_use]
     pub(crate) fn damaged(&self) -> Mark {
         Mark::damaged(&self.data)
     }
 
-    /// Those of both that are there.
+    /// Returns the replacement and corruption markers that currently exist.
     #[must_use]
     pub(crate) fn unsettled(&self) -> Vec<Mark> {
         [self.newcomer(), self.damaged()].into_iter().filter(Mark::is_there).collect()
     }
 
-    /// Whether the others have no vote of their own yet.
+    /// Returns the marker that exists on the origin until all other nodes are voters.
     #[must_use]
     pub(crate) fn first(&self) -> Mark {
         Mark::first(&self.data)

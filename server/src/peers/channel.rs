@@ -1,5 +1,8 @@
-//! Connections between nodes, encrypted: both ends show the certificate of their data directory, and are known by it. Among nodes of one machine
-//! links are in clear text, as nothing leaves it. With certificates of the operator's own, see `certified`.
+//! The transport for peer connections: TCP with mutual TLS 1.3.
+//!
+//! Both ends present the self-signed certificate from their data directory, and are identified by its fingerprint.
+//! Nodes on the same machine use plain text, because their traffic does not leave it. For certificates from the
+//! operator's CA, see [`Certified`].
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +28,7 @@ use super::certified::{Binding, Certified, name_in, vouch, voucher};
 use super::frame::{self, SILENCE_MAX};
 use super::identity::{Fingerprint, Identity};
 
-/// Both directions of a connection, encrypted or not.
+/// A bidirectional byte stream, with or without TLS.
 pub(crate) type Channel = Box<dyn Duplex>;
 
 /// See [`Channel`].
@@ -33,31 +36,33 @@ pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Who has opened a connection.
+/// The identity of the side that opened a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// Somebody on this machine, in clear text.
+    /// A plain-text connection from this machine.
     Local,
-    /// Whoever has this key.
+    /// A TLS client that holds the key with this fingerprint.
     Known(Fingerprint),
-    /// Somebody who shows none.
+    /// A TLS client without a certificate.
     Stranger,
 }
 
-/// Opens a connection in clear text.
+/// Opens a plain-text connection.
 ///
 /// # Errors
-/// When nobody listens there.
+///
+/// If the connection fails.
 pub(crate) async fn open_clear(address: &str) -> io::Result<Channel> {
     let mut stream = connect(address).await?;
     stream.write_u8(CLEAR_TEXT).await?;
     Ok(Box::new(stream))
 }
 
-/// Opens an encrypted connection; gives back who is at its other end. `me` is shown.
+/// Opens a TLS connection, authenticating as `me` if given. Returns the fingerprint of the other end's key.
 ///
 /// # Errors
-/// When nobody listens there, or does not speak TLS.
+///
+/// If the connection or the TLS handshake fails.
 pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Channel, Fingerprint)> {
     let stream = connect(address).await?;
     let certified = Certified::in_force();
@@ -66,28 +71,30 @@ pub(crate) async fn open(address: &str, me: Option<&Identity>) -> io::Result<(Ch
         let mut stream = TlsConnector::from(config).connect(name_in(address), stream).await?;
         let shown = Shown::on(stream.get_ref().1, [CALLER, CALLED])?;
         let who = shown.by_whom(&mut stream, certified.and(me)).await?;
-        Ok((stream, who.ok_or_else(|| io::Error::other("it shows no certificate"))?))
+        Ok((stream, who.ok_or_else(|| io::Error::other("the peer presented no certificate"))?))
     };
     let (stream, who) = in_time(opening).await.map_err(|error| explain(address, error))?;
     Ok((Box::new(stream), who))
 }
 
-/// The same to the node with this key.
+/// Opens a TLS connection to the node with the given key.
 ///
 /// # Errors
-/// When another one is there, too.
+///
+/// If the connection fails, or the other end has a different key.
 pub(crate) async fn open_to(address: &str, key: Fingerprint, me: Option<&Identity>) -> io::Result<Channel> {
     let (stream, who) = open(address, me).await?;
     if who != key {
-        return Err(io::Error::other(format!("at {address} is another node, or somebody between")));
+        return Err(io::Error::other(format!("the node at {address} has an unexpected key: it is a different node, or the connection is intercepted")));
     }
     Ok(stream)
 }
 
-/// Takes in a connection, whichever kind its first bytes are of.
+/// Accepts a connection. Its first byte determines whether it uses TLS or plain text.
 ///
 /// # Errors
-/// When it says nothing, or speaks in clear text from elsewhere.
+///
+/// If the caller sends nothing, fails the TLS handshake, or uses plain text where that is not allowed.
 pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
     tune(&stream)?;
     let mut first = [0];
@@ -96,7 +103,7 @@ pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(
     if first[0] != TLS_HANDSHAKE {
         let needs_tls = certified.is_some_and(|certified| certified.authority.is_some());
         if needs_tls || stream.read_u8().await? != CLEAR_TEXT || !stream.peer_addr()?.ip().is_loopback() {
-            return Err(io::Error::other("it does not speak TLS"));
+            return Err(io::Error::other("the caller does not use TLS"));
         }
         return Ok((Box::new(stream), Caller::Local));
     }
@@ -111,10 +118,10 @@ pub(crate) async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(
     Ok((Box::new(stream), who.map_or(Caller::Stranger, Caller::Known)))
 }
 
-/// What the handshake of TLS has told.
+/// The results of the TLS handshake that identify the other end.
 struct Shown {
     certificate: Option<Fingerprint>,
-    /// Of this end and of the other one; none with versions that know nothing of it.
+    /// The channel bindings of this end and the other end. `None` if the peer's version does not support attestation.
     bindings: Option<(Binding, Binding)>,
 }
 
@@ -128,13 +135,15 @@ impl Shown {
         })
     }
 
-    /// Whose key is at the other end. A node that has shown another certificate than its own, as `me` has, vouches for its end; all others say
-    /// nothing, in a message of no bytes.
+    /// Exchanges attestations, and returns the fingerprint of the other end's node key.
+    ///
+    /// A node that presented a CA-issued certificate instead of its own (`me` is set) attests its end of the
+    /// connection. Any other caller sends an empty message.
     async fn by_whom(self, stream: &mut impl Duplex, me: Option<&Identity>) -> io::Result<Option<Fingerprint>> {
         let Some((own, other)) = self.bindings else { return Ok(self.certificate) };
         let head = me.map(|me| vouch(me, &own)).transpose()?.unwrap_or_default();
         let said = frame::write(stream, &Parcel { head, payload: Vec::new() }).await.and(stream.flush().await);
-        // Who has refused this end has said why before it went.
+        // Read before reporting a write error: a peer that rejected this end sent its reason before closing.
         let word = frame::read(stream, WORD_BYTES_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         said?;
         if word.is_empty() {
@@ -142,18 +151,20 @@ impl Shown {
         }
         voucher(&word, &other)
             .map(Some)
-            .ok_or_else(|| io::Error::other("it lacks the key of the node that it poses as"))
+            .ok_or_else(|| io::Error::other("the peer does not hold the key of the node that it claims to be"))
     }
 }
 
-/// Says what to do where certificates are in the way.
+/// Turns a certificate error into an actionable message. Returns other errors unchanged.
 fn explain(address: &str, error: io::Error) -> io::Error {
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(why)) => format!(
-            "the certificate of {address} is not taken ({why}): its peer-cert has to be valid, for that address, and signed by one in peer-ca here"
+            "the certificate of {address} was rejected ({why}). Its peer-cert must be currently valid, issued \
+             for that address, and signed by a CA in the local peer-ca"
         ),
         Some(Error::AlertReceived(why)) if *why != AlertDescription::NoApplicationProtocol => format!(
-            "{address} wants a valid certificate that one in its peer-ca has signed ({why:?}): give it with --peer-cert and --peer-key"
+            "{address} requires a valid certificate signed by a CA in its peer-ca ({why:?}). Pass one with \
+             --peer-cert and --peer-key"
         ),
         Some(_) | None => return error,
     };
@@ -178,10 +189,10 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
-/// Small messages go at once, and who does not answer for a moment is taken for gone.
+/// Sets the socket options: small messages are sent immediately, and an unresponsive peer is detected quickly.
 fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let silence_ms = u32::try_from(SILENCE_MAX.as_millis()).expect("a moment");
+    let silence_ms = u32::try_from(SILENCE_MAX.as_millis()).expect("the timeout fits in 32 bits");
     sockopt::set_tcp_user_timeout(stream, silence_ms)?;
     SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -191,7 +202,7 @@ fn tune(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// One suite is enough: both ends are this program.
+/// Returns a provider with a single cipher suite, which is enough because both ends run Millrace.
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     provider.cipher_suites.retain(|offered| offered.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
@@ -232,8 +243,9 @@ fn server_config(me: &Identity, certified: Option<&Certified>) -> Result<Arc<Ser
     Ok(Arc::new(config))
 }
 
-/// Proves that the other end has the key to the certificate that it shows. Who that is, and what it may do, is for whoever asks: nodes
-/// are known by their fingerprints, and nobody has signed these.
+/// A verifier that accepts any certificate, and checks only that the other end holds its private key.
+///
+/// Node certificates are self-signed, so the caller must authorize the other end by its fingerprint.
 #[derive(Debug)]
 struct Whoever(Arc<CryptoProvider>);
 
@@ -248,7 +260,7 @@ impl Whoever {
     }
 }
 
-/// What both ends have to say about signatures: only those of TLS 1.3 are there.
+/// The signature methods that the client and server verifiers share. Only TLS 1.3 is supported.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -257,7 +269,7 @@ macro_rules! signatures {
             _: &CertificateDer<'_>,
             _: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(Error::General("only TLS 1.3 is spoken here".to_owned()))
+            Err(Error::General("only TLS 1.3 is supported".to_owned()))
         }
 
         fn verify_tls13_signature(
@@ -311,17 +323,18 @@ impl ClientCertVerifier for Whoever {
     signatures!();
 }
 
-/// What TLS begins with, and what says that there will be none.
+/// The first byte of a TLS connection, and the first byte of a plain-text connection.
 const TLS_HANDSHAKE: u8 = 0x16;
 const CLEAR_TEXT: u8 = b'm';
-/// Agreed on by ALPN: see [`Shown::by_whom`].
+/// The ALPN protocol that enables attestation. See [`Shown::by_whom`].
 const VOUCHING: &[u8] = b"millrace-vouching";
-/// The ends of a connection, for their [`Binding`].
+/// The exporter labels for the [`Binding`] of each end of a connection.
 const CALLER: &[u8] = b"EXPORTER-millrace-caller";
 const CALLED: &[u8] = b"EXPORTER-millrace-called";
-/// A node's certificate has some 350 bytes.
+/// Maximum size of an attestation, in bytes. A node's certificate has about 350 bytes.
 const WORD_BYTES_MAX: usize = 4 << 10;
-/// What the kernel takes before it can send it. Else it would take some MiB at once on any link, and nobody saw which ones are slow.
+/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Without it the kernel buffers several MiB, which hides
+/// slow connections.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 const OPEN_TIME_MAX: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -339,21 +352,21 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         for (shown, expected) in [(Some(&*there), Caller::Known(there.fingerprint())), (None, Caller::Stranger)] {
-            let accepting = async { accept(listener.accept().await.expect("comes").0, &here).await.expect("taken in") };
+            let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await.expect("accepted") };
             let ((mut ours, caller), opened) = tokio::join!(accepting, open(&address, shown));
             let (mut theirs, who) = opened.expect("opened");
             assert_eq!((who, caller), (here.fingerprint(), expected));
             ours.write_all(b"hello").await.expect("written");
             ours.flush().await.expect("sent");
             let mut heard = [0; 5];
-            theirs.read_exact(&mut heard).await.expect("heard");
+            theirs.read_exact(&mut heard).await.expect("received");
             assert_eq!(&heard, b"hello");
         }
-        let accepting = async { accept(listener.accept().await.expect("comes").0, &here).await };
+        let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await };
         let (taken_in, _clear) = tokio::join!(accepting, open_clear(&address));
-        assert_eq!(taken_in.expect("taken in").1, Caller::Local);
+        assert_eq!(taken_in.expect("accepted").1, Caller::Local);
         let saying = async { connect(&address).await.expect("opened").write_all(b"GET / HTTP/1.1").await };
-        let accepting = async { accept(listener.accept().await.expect("comes").0, &here).await };
-        assert!(tokio::join!(accepting, saying).0.is_err(), "neither");
+        let accepting = async { accept(listener.accept().await.expect("a connection").0, &here).await };
+        assert!(tokio::join!(accepting, saying).0.is_err(), "neither TLS nor the plain-text marker");
     }
 }

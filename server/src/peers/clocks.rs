@@ -1,5 +1,6 @@
-//! What the clocks of the other nodes say, and how far away those are. This node goes by the time that most of them agree on
-//! ([`engine::driver::wall`]).
+//! Clock synchronization: tracks each peer's clock offset and round-trip time.
+//!
+//! The node uses the time on which a majority of the nodes agree ([`engine::driver::wall`]). See ADR 0026.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use super::membership::NodeId;
 
-/// What each said last. One that is away is taken to go on as it did.
+/// The latest clock sample from each peer. The clock of an unreachable peer is assumed to keep its offset.
 #[derive(Debug)]
 pub(crate) struct Clocks {
     nodes_count: usize,
     heard: Mutex<BTreeMap<NodeId, Heard>>,
 }
 
-/// What a node says of the time, in milliseconds since the Unix epoch.
+/// A node's system time and cluster time, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Time {
     machine_ms: u64,
@@ -32,7 +33,7 @@ struct Heard {
 }
 
 impl Time {
-    /// Here and now.
+    /// Returns this node's current time.
     #[must_use]
     pub(crate) fn now() -> Self {
         Self { machine_ms: wall::machine_ms(), agreed_ms: wall::agreed_ms() }
@@ -40,16 +41,17 @@ impl Time {
 }
 
 impl Clocks {
-    /// Of so many nodes, this one included.
+    /// Creates the state for a cluster of `nodes_count` nodes, including this one.
     #[must_use]
     pub(crate) fn of(nodes_count: usize) -> Self {
         Self { nodes_count, heard: Mutex::default() }
     }
 
-    /// A node has just answered, so long after it was asked.
+    /// Records the time from a peer's handshake response, which arrived after `round_trip`.
     ///
     /// # Errors
-    /// When one of the two clocks is far off, and nobody can tell which: then the two must not make a majority.
+    ///
+    /// If the two clocks are far apart and no majority shows which is right. The two nodes must then not form a quorum.
     pub(super) fn hear(&self, node: NodeId, time: Time, round_trip: Duration) -> Result<(), String> {
         self.note(node, time, round_trip);
         let apart_ms = time.machine_ms.abs_diff(wall::machine_ms());
@@ -57,26 +59,26 @@ impl Clocks {
             return Ok(());
         }
         Err(format!(
-            "its clock and this one are {} s apart, and no majority says which is right. The wrong one could expire records: set it, or bring \
-             up the other nodes",
+            "the clocks of the peer and this node differ by {} s, and no majority confirms either. A wrong \
+             clock could expire records early: correct the clock, or start the other nodes",
             apart_ms / 1000
         ))
     }
 
     fn note(&self, node: NodeId, time: Time, round_trip: Duration) {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        // Nobody knows how old a late answer is, but it is better than none.
+        // A slow response is imprecise, so it is used only if there is no other sample.
         if round_trip > ROUND_TRIP_MAX && heard.contains_key(&node) {
             return;
         }
         heard.insert(node, Heard { origin_ms: wall::origin_ms(time.machine_ms), round_trip });
         let origins: Vec<_> = heard.values().map(|heard| heard.origin_ms).chain([own_origin_ms()]).collect();
-        // Who has just begun takes the word of one who has heard more nodes.
+        // A node that has no cluster time yet adopts that of a peer, which has sampled more nodes.
         let hearsay = time.agreed_ms.filter(|_| wall::agreed_ms().is_none()).map(wall::origin_ms);
         of_most(origins, self.nodes_count).or(hearsay).into_iter().for_each(wall::agree_on);
     }
 
-    /// Adds them to the page of `/metrics`.
+    /// Appends the clock metrics to a Prometheus page.
     pub(crate) fn render(&self, page: &mut String) {
         let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, help, get) in ROWS {
@@ -92,7 +94,7 @@ fn own_origin_ms() -> i64 {
     wall::origin_ms(wall::machine_ms())
 }
 
-/// What more than half of all clocks say, if there is such a thing.
+/// Returns the clock origin on which a majority of the nodes agree, if there is one.
 fn of_most(mut origins_ms: Vec<i64>, nodes_count: usize) -> Option<i64> {
     origins_ms.sort_unstable();
     let spread_ms = |most: &[i64]| most[0].abs_diff(most[most.len() - 1]);
@@ -100,17 +102,17 @@ fn of_most(mut origins_ms: Vec<i64>, nodes_count: usize) -> Option<i64> {
     (spread_ms(closest) <= APART_MS_MAX).then(|| closest[closest.len() / 2])
 }
 
-/// By so much records may expire early where no two clocks agree.
+/// Maximum clock difference that is tolerated without a majority. Records may then expire this much too early.
 const DISPUTED_MS_MAX: u64 = 60_000;
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(APART_MS_MAX / 2);
 
 type Row = (&'static str, &'static str, fn(&Heard) -> f64);
 
 const ROWS: [Row; 2] = [
-    ("millrace_peer_round_trip_seconds", "How long another node took to answer the last greeting.", |heard| {
+    ("millrace_peer_round_trip_seconds", "Round-trip time of the latest handshake with the peer, in seconds.", |heard| {
         heard.round_trip.as_secs_f64()
     }),
-    ("millrace_peer_clock_ahead_seconds", "What the clock of its machine is ahead of this one's.", |heard| {
+    ("millrace_peer_clock_ahead_seconds", "Offset of the peer's system clock from this node's, in seconds. Positive if the peer is ahead.", |heard| {
         heard.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0
     }),
 ];

@@ -1,7 +1,7 @@
-//! Compresses what this node sends to the others, where that pays: traffic between zones costs money, and a slow link holds up a node that gets
-//! what it missed.
+//! Adaptive compression of peer messages.
 //!
-//! Promise: a small message never waits for it, and what does not get smaller is hardly looked at.
+//! Traffic between zones costs money, and a slow connection delays a follower that is catching up. Small messages never
+//! wait for compression, and incompressible data is only sampled occasionally.
 
 use std::io;
 use std::iter::once;
@@ -16,19 +16,19 @@ use tokio::time::Instant;
 
 use super::frame::{self, Form};
 
-/// Which messages to other nodes are compressed. Small ones never are.
+/// The policy for compressing messages to other nodes. Small messages are never compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum PeerCompression {
-    /// Those on a slow connection.
+    /// Compress only on slow connections.
     Auto,
-    /// All.
+    /// Compress on all connections.
     Always,
-    /// None.
+    /// Never compress.
     Never,
 }
 
-/// Writes the messages of one connection.
+/// Encodes and writes the messages of one connection.
 pub(super) struct Packer {
     thrift: Thrift,
     compressor: Compressor,
@@ -40,15 +40,17 @@ impl Packer {
         Self { thrift: Thrift::new(setting), compressor: Compressor::new(Compression::Zstd), terse }
     }
 
-    /// Writes a message, compressed or not, as far as a buffer takes it. Gives back how many bytes it has become.
+    /// Writes a message without flushing it, compressed or delta-encoded if worthwhile. Returns its encoded size in
+    /// bytes.
     ///
     /// # Errors
-    /// When the connection is gone.
+    ///
+    /// If the connection is closed.
     pub(super) async fn write(&mut self, to: &mut (impl AsyncWrite + Unpin), mut parcel: Parcel) -> io::Result<usize> {
         let mut form = Form::Plain;
         let is_large = parcel.bytes() >= LARGE_BYTES_MIN;
         if is_large && self.thrift.wants_smaller(Instant::now()) {
-            // What is in the buffer does not wait until this one is compressed.
+            // Flush first, so that buffered messages do not wait for this one to be compressed.
             to.flush().await?;
             (form, parcel) = self.pack(parcel).await?;
         }
@@ -66,7 +68,7 @@ impl Packer {
         Ok(parcel.bytes())
     }
 
-    /// The compressed form of a message, or itself where that is not much smaller.
+    /// Compresses a message. Returns it unchanged if compression saves less than an eighth.
     async fn pack(&mut self, parcel: Parcel) -> io::Result<(Form, Parcel)> {
         let mut compressor = std::mem::replace(&mut self.compressor, Compressor::new(Compression::Zstd));
         let plain_bytes = parcel.bytes();
@@ -87,8 +89,9 @@ impl Packer {
     }
 }
 
-/// Does work on so many bytes: at once where that is a moment, else on a helper thread. A MiB takes 1 to 3 ms, and on this one are clients, and
-/// with the inline driver a shard.
+/// Runs `work` on `bytes` bytes inline if they are few, and otherwise on a blocking thread.
+///
+/// One MiB takes 1 to 3 ms, and this thread also serves clients and, with the inline driver, a shard.
 pub(super) async fn aside<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     if bytes <= AT_ONCE_BYTES_MAX {
         return Ok(work());
@@ -96,18 +99,18 @@ pub(super) async fn aside<T: Send + 'static>(bytes: usize, work: impl FnOnce() -
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Decides which of the large messages of a connection are compressed.
+/// Decides which of a connection's large messages to compress.
 #[derive(Debug)]
 struct Thrift {
     setting: PeerCompression,
-    /// The connection was slow, and is taken for that until then.
+    /// Time until which the connection counts as slow.
     slow_until: Option<Instant>,
-    /// What it has taken since it was last judged, and the time that this took.
+    /// Bytes written in the current measurement window.
     taken_bytes: usize,
     taken_in: Duration,
-    /// Messages that go as they are before one is tried again: more after each that got no smaller.
+    /// Number of messages to send uncompressed before the next attempt. Doubles after each incompressible message.
     pause: u32,
-    /// Invariant: `pause_left <= pause`.
+    /// Invariant: `backoff_remaining <= backoff`.
     pause_left: u32,
 }
 
@@ -116,7 +119,7 @@ impl Thrift {
         Self { setting, slow_until: None, taken_bytes: 0, taken_in: Duration::ZERO, pause: 0, pause_left: 0 }
     }
 
-    /// Whether the next message is to be compressed.
+    /// Returns whether to compress the next large message.
     fn wants_smaller(&mut self, now: Instant) -> bool {
         let is_worth_it = match self.setting {
             PeerCompression::Auto => self.slow_until.is_some_and(|until| now < until),
@@ -128,13 +131,13 @@ impl Thrift {
         is_worth_it && !is_paused
     }
 
-    /// A message was compressed, with or without success.
+    /// Records whether compression made a message smaller.
     fn tried(&mut self, got_smaller: bool) {
         self.pause = if got_smaller { 0 } else { (2 * self.pause + 1).min(PAUSE_MAX) };
         self.pause_left = self.pause;
     }
 
-    /// The connection took so many bytes in that time.
+    /// Records that writing `bytes` bytes took `elapsed`.
     fn wrote(&mut self, bytes: usize, took: Duration, now: Instant) {
         self.taken_bytes += bytes;
         self.taken_in += took;
@@ -148,17 +151,19 @@ impl Thrift {
     }
 }
 
-/// Smaller messages are not compressed: a lone append has most of its time from the way, not from its bytes.
+/// Smaller messages are not compressed, because the latency of a lone append comes from the round trip, not its size.
 const LARGE_BYTES_MIN: usize = 4 << 10;
-/// Compressed, or the other way, in up to 0.2 ms.
+/// Messages up to this size are compressed or decompressed inline, which takes at most 0.2 ms.
 const AT_ONCE_BYTES_MAX: usize = 64 << 10;
-/// Of messages that do not get smaller one in so many is compressed in vain.
+/// Maximum number of incompressible messages between two attempts.
 const PAUSE_MAX: u32 = 127;
-/// A connection is slow when it takes longer than that for so many bytes: below some 500 Mbit/s. Compression does several times that, so a faster
-/// link would wait for it; and a thread that had to wait for its processor is not taken for a slow link.
+/// A connection is slow if this many bytes take longer than [`WINDOW_TIME`], which is about 500 Mbit/s.
+///
+/// Compression is several times faster than that, but would be the bottleneck on a faster connection. The window is
+/// long enough that a scheduling delay does not look like a slow connection.
 const JUDGED_BYTES: usize = 4 << 20;
 const JUDGED_TIME: Duration = Duration::from_millis(64);
-/// Then it is tried again: one that has less to carry since looks fast.
+/// Time after which a slow connection is measured again. It looks fast while compression reduces its load.
 const SLOW_TIME: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

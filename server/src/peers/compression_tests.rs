@@ -1,4 +1,4 @@
-//! From an outbox to an inbox: all comes as it was, few bytes go where that is asked for, and nobody believes what comes.
+//! Tests from outbox to inbox: messages arrive unchanged, are compressed as configured, and are validated on receipt.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::peers::inbox::Inbox;
 use crate::peers::outbox::Outbox;
 use crate::peers::traffic::Sent;
 
-/// Sends messages to somebody who pauses before each, and gives back how many bytes they became.
+/// Sends messages to a receiver that pauses before each one. Returns the number of bytes on the wire.
 async fn carry(setting: PeerCompression, messages: &[Vec<u8>], pause: Duration) -> u64 {
     let sent = Arc::new(Sent::default());
     let outbox = Outbox::new(setting, Arc::clone(&sent));
@@ -96,18 +96,18 @@ fn a_slow_link_gets_less_to_carry() {
         (0..pieces).for_each(|_| thrift.wrote(1 << 20, Duration::from_millis(ms), now));
         thrift.wants_smaller(now)
     };
-    assert!(!after(0, 0, 0), "nothing is known of it");
-    assert!(!after(40, 8, 0), "it is fast");
-    assert!(!after(2, 30, 0), "so little says nothing");
-    assert!(after(1, 30, 0), "it is slow");
-    assert!(after(40, 0, 4), "it has little to carry since");
-    assert!(!after(0, 0, 5), "it is tried again");
+    assert!(!after(0, 0, 0), "no measurement yet");
+    assert!(!after(40, 8, 0), "the connection is fast");
+    assert!(!after(2, 30, 0), "the sample is too small");
+    assert!(after(1, 30, 0), "the connection is slow");
+    assert!(after(40, 0, 4), "compression stays on although the load has dropped");
+    assert!(!after(0, 0, 5), "the connection is measured again");
 }
 
-/// What an inbox makes of one message with these bytes.
+/// Returns the result of receiving one frame with these bytes.
 async fn heard(form: Form, bytes: Vec<u8>) -> io::Result<Option<Bytes>> {
     let mut out = Vec::new();
-    frame::write_as(&mut out, form, &Parcel { head: bytes, payload: Vec::new() }).await.expect("a vector takes all");
+    frame::write_as(&mut out, form, &Parcel { head: bytes, payload: Vec::new() }).await.expect("writing to a vector cannot fail");
     Inbox::new(&out[..]).next().await
 }
 
@@ -128,7 +128,7 @@ proptest! {
     #[test]
     fn garbage_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..200), keep in 0..2000_usize) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        // By itself, behind the mark of zstd, and behind the beginning of a true message.
+        // Try the garbage alone, after the zstd magic number, and after the start of a valid message.
         let mut cut = Compressor::new(Compression::Zstd).compress(&[&text(5000)]).expect("text");
         cut.truncate(keep);
         for begun in [&[][..], &[0x28, 0xb5, 0x2f, 0xfd], &cut] {

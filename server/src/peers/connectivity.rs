@@ -67,6 +67,15 @@ impl Connectivity {
         unreachable.map(|(peer, _)| NodeId(peer.0)).collect()
     }
 
+    /// Returns each unreachable peer with the seconds since its disconnection. Omits peers that were never connected.
+    pub(crate) fn unreachable_secs(&self) -> Vec<(NodeId, u64)> {
+        let peers = self.lock();
+        let unreachable = peers.iter().filter(|(_, connections)| connections.open_count < self.expected_count);
+        unreachable
+            .filter_map(|(peer, connections)| Some((NodeId(peer.0), connections.lost_at?.elapsed().as_secs())))
+            .collect()
+    }
+
     /// Appends the metrics to a Prometheus page.
     pub(crate) fn render(&self, page: &mut String) {
         let name = "millrace_peer_connected";

@@ -1,5 +1,7 @@
-//! Messages on a connection between nodes: `bytes u32, crc32c u32`, both little endian, then so many bytes. The highest bit of `bytes` says that
-//! they are compressed, the next that they are terse. The checksum is of the bytes as they travel.
+//! Framing of messages on a peer connection.
+//!
+//! A frame is `length: u32`, `crc32c: u32` (both little endian), and then `length` bytes. The highest bit of `length`
+//! marks a compressed body, and the next bit a delta-encoded body. The checksum covers the body as sent.
 
 use std::io;
 use std::time::Duration;
@@ -8,26 +10,27 @@ use bytes::{Bytes, BytesMut};
 use engine::wire::Parcel;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// How the bytes of a message travel.
+/// The encoding of a frame's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Form {
-    /// As they are.
+    /// Unmodified bytes.
     Plain,
-    /// As one zstd frame. Only on a link, whose other end is known.
+    /// One zstd frame. Allowed only after the handshake, when the peer is authenticated.
     Compressed,
-    /// As [`engine::wire::Terse`] has them. Only on a link, too.
+    /// Delta-encoded with [`engine::wire::Terse`]. Allowed only after the handshake.
     Terse,
 }
 
-/// Writes a message, as far as a buffer takes it.
+/// Writes a plain frame without flushing.
 ///
 /// # Errors
-/// When the connection is gone.
+///
+/// If the connection is closed.
 pub(crate) async fn write(to: &mut (impl AsyncWrite + Unpin), parcel: &Parcel) -> io::Result<()> {
     write_as(to, Form::Plain, parcel).await
 }
 
-/// The same, with what is already in this form.
+/// Writes a frame whose body is already in the given encoding, without flushing.
 pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, parcel: &Parcel) -> io::Result<()> {
     #[cfg(feature = "faults")]
     come_through().await?;
@@ -49,19 +52,20 @@ pub(super) async fn write_as(to: &mut (impl AsyncWrite + Unpin), form: Form, par
     Ok(())
 }
 
-/// Reads a message of at most `bytes_max`; `None` at the end of the connection.
+/// Reads a plain frame of at most `bytes_max` bytes. Returns `None` at the end of the connection.
 ///
 /// # Errors
-/// When the connection breaks, and when what comes is no message.
+///
+/// If the connection fails, or the frame is invalid or not plain.
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io::Result<Option<Bytes>> {
     match read_any(from, bytes_max).await? {
         Some((Form::Plain, bytes)) => Ok(Some(bytes)),
-        Some((Form::Compressed | Form::Terse, _)) => Err(io::Error::other("a compressed message, where none may be")),
+        Some((Form::Compressed | Form::Terse, _)) => Err(io::Error::other("received a compressed frame where only plain frames are allowed")),
         None => Ok(None),
     }
 }
 
-/// The same, in whichever form it comes. Compressed, too, it has at most `bytes_max`; what comes out of it may be more.
+/// Reads a frame in any encoding. `bytes_max` limits the encoded size; the decoded message may be larger.
 pub(super) async fn read_any(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -79,9 +83,9 @@ pub(super) async fn read_any(
     };
     let (len, crc) = (len as usize, number(4));
     if len > bytes_max {
-        return Err(io::Error::other(format!("a message of {len} bytes, and {bytes_max} may be")));
+        return Err(io::Error::other(format!("received a frame of {len} bytes, but the limit is {bytes_max} bytes")));
     }
-    // What was announced is believed as it comes.
+    // The announced length is untrusted, so the buffer grows only as data arrives.
     let mut body = BytesMut::with_capacity(len.min(BELIEVED_BYTES));
     while body.len() < len {
         body.reserve((len - body.len()).min(BELIEVED_BYTES.max(body.len())));
@@ -91,14 +95,14 @@ pub(super) async fn read_any(
         }
     }
     if crc32c::crc32c(&body) != crc {
-        return Err(io::Error::other("a message is damaged"));
+        return Err(io::Error::other("received a corrupt frame: checksum mismatch"));
     }
     #[cfg(feature = "faults")]
     come_through().await?;
     Ok(Some((form, body.freeze())))
 }
 
-/// Waits while the links are cut, as long as a connection bears it.
+/// Blocks during an injected network partition, and fails once a real connection would have timed out.
 #[cfg(feature = "faults")]
 async fn come_through() -> io::Result<()> {
     let until = tokio::time::Instant::now() + SILENCE_MAX;
@@ -111,14 +115,14 @@ async fn come_through() -> io::Result<()> {
     Ok(())
 }
 
-/// Most bytes of what nodes say to each other: the frames of some entries.
+/// Maximum size of a peer message, in bytes. Enough for the frames of several entries.
 pub(crate) const LINE_BYTES_MAX: usize = 16 << 20;
-/// How long bytes may be on their way.
+/// Time for which sent bytes may remain undelivered before the connection is considered dead.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(3);
 const HEADER_BYTES: usize = 8;
 const COMPRESSED: u32 = 1 << 31;
 const TERSE: u32 = 1 << 30;
-/// Memory that is taken at once for somebody's word.
+/// Maximum allocation, in bytes, on the strength of an announced length alone.
 const BELIEVED_BYTES: usize = 64 << 10;
 
 #[cfg(test)]
@@ -128,7 +132,7 @@ mod tests {
     async fn written(text: &[u8]) -> Vec<u8> {
         let parcel = Parcel { head: text[..2].to_vec(), payload: vec![Bytes::copy_from_slice(&text[2..])] };
         let mut out = Vec::new();
-        write(&mut out, &parcel).await.expect("a vector takes all");
+        write(&mut out, &parcel).await.expect("writing to a vector cannot fail");
         out
     }
 
@@ -136,15 +140,15 @@ mod tests {
     async fn a_message_is_whole_or_refused() {
         let out = written(&[7; 200_000]).await;
         let mut from = &out[..];
-        assert_eq!(read(&mut from, 200_000).await.expect("whole").as_deref(), Some(&[7; 200_000][..]));
-        assert!(read(&mut from, 200_000).await.expect("the end").is_none());
+        assert_eq!(read(&mut from, 200_000).await.expect("a complete frame").as_deref(), Some(&[7; 200_000][..]));
+        assert!(read(&mut from, 200_000).await.expect("end of stream").is_none());
         let mut damaged = out.clone();
         damaged[9] ^= 1;
         assert!(read(&mut &damaged[..], 200_000).await.is_err());
         assert!(read(&mut &out[..], 199_999).await.is_err(), "too long");
-        assert!(read(&mut &out[..100], 200_000).await.is_err(), "cut off");
+        assert!(read(&mut &out[..100], 200_000).await.is_err(), "truncated");
         let mut compressed = out.clone();
         compressed[3] |= 0x80;
-        assert!(read(&mut &compressed[..], 200_000).await.is_err(), "where none may be");
+        assert!(read(&mut &compressed[..], 200_000).await.is_err(), "compressed frames are not allowed here");
     }
 }

@@ -1,5 +1,8 @@
-//! How a connection between nodes begins: who one is, what one wants, and whether both understand each other. Text, so that later
-//! versions can add to it; what follows on a link is `engine::wire`.
+//! The peer handshake: the first request and response on every connection to the peer port.
+//!
+//! The handshake identifies the caller, states its purpose and negotiates the protocol version. It uses JSON so that
+//! later versions can add fields. The serialized names are part of the protocol and must not change. After the
+//! handshake, a peer connection carries the binary messages of `engine::wire`.
 
 use std::io;
 use std::time::Duration;
@@ -18,25 +21,35 @@ use super::lives::Life;
 use super::membership::{ClusterId, Membership, NodeId};
 use crate::version;
 
-/// What whoever has opened the connection says first.
+/// The first message from the side that opened the connection.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "hello", rename_all = "kebab-case")]
 pub(crate) enum Hello {
-    /// Who are you?
+    /// Requests the node's status.
+    #[serde(rename = "who")]
     Who,
-    /// Be part of this cluster. `code` is what the node has shown to its operator, if it has.
+    /// Admits a waiting node to this cluster. `code` is the join code that the node printed, if it printed one.
     Join { membership: Membership, code: Option<String> },
-    /// This is the cluster from your next start on. Only its nodes may say so.
+    /// Records the membership for the node's next start. Members only.
+    #[serde(rename = "change")]
     Change { membership: Membership },
-    /// Begin again, so that what has changed is in force. Only nodes of the cluster may say so.
+    /// Restarts the node, which activates the recorded membership. Members only.
+    #[serde(rename = "begin-again")]
     BeginAgain,
-    /// Lead nothing as long as others can, or again what you would. Only nodes of the cluster may say so.
-    Rest { is_resting: bool },
-    /// Let that node lead a group that you lead. Only nodes of the cluster may say so.
+    /// Drains the node, so that it leads no group that another node can lead, or undoes that. Members only.
+    #[serde(rename = "rest")]
+    Rest {
+        #[serde(rename = "is_resting")]
+        is_resting: bool,
+    },
+    /// Transfers the leadership of a group that the node leads to the node `to`. Members only.
+    #[serde(rename = "move")]
     Move { group: u32, to: NodeId },
-    /// What have you counted? The question follows (`meters::nodes`). Only nodes of the cluster may ask.
+    /// Requests the node's usage counts. The query follows in a separate message. Members only.
+    #[serde(rename = "count")]
     Count,
-    /// I am another node of your cluster, and this is how I send. Earlier versions tell no lives.
+    /// Opens a peer connection between two members. Older versions send no incarnations.
+    #[serde(rename = "link")]
     Link {
         lane: Lane,
         cluster: ClusterId,
@@ -44,6 +57,7 @@ pub(crate) enum Hello {
         to: NodeId,
         protocol: Protocols,
         version: String,
+        #[serde(rename = "lives")]
         lives: Option<Vec<Life>>,
         /// Version 0.2.0 neither sends nor reads this field.
         #[serde(default)]
@@ -72,19 +86,25 @@ impl From<Configurations> for AcceptedConfigurations {
     }
 }
 
-/// What a link carries.
+/// The kind of traffic on a peer connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Lane {
-    /// What replicas say.
+    /// Raft messages.
+    #[serde(rename = "mail")]
     Mail,
-    /// Requests, and their answers.
+    /// Forwarded client requests and their responses.
+    #[serde(rename = "asks")]
     Asks,
 }
 
-/// The versions of `engine::wire` and of its frames that a node speaks. Since 2 messages may be compressed; since 3
-/// appends say which node's they are; since 4 answers say that it is the tier which is away, or that
-/// there are too many streams; since 5 mail may be terse; since 6 storage classes have shards.
+/// The range of peer protocol versions that a node supports. A version covers `engine::wire` and the framing.
+///
+/// - 2: messages may be compressed.
+/// - 3: appends identify the node that forwarded them.
+/// - 4: responses can report an unavailable tier or too many streams.
+/// - 5: Raft messages may be delta-encoded.
+/// - 6: storage classes have shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Protocols {
     min: u16,
@@ -92,22 +112,22 @@ pub(crate) struct Protocols {
 }
 
 impl Protocols {
-    /// Those of this program.
+    /// The versions that this build supports.
     pub(crate) const OURS: Self = Self { min: 3, max: 7 };
-    /// The first in which both ends send empty frames as keepalives.
+    /// The first version in which both ends send empty frames as keepalives.
     pub(crate) const KEEPALIVE: u16 = 7;
     /// The first version with [`engine::event::HealthReport`].
     pub(crate) const HEALTH: u16 = 7;
-    /// The first with [`model::claim`].
+    /// The first version with [`model::claim`].
     pub(crate) const CLASSES: u16 = 6;
-    /// The first with [`engine::wire::Terse`].
+    /// The first version with [`engine::wire::Terse`].
     pub(crate) const TERSE: u16 = 5;
     /// The first version with [`engine::event::Op::Probe`].
     pub(crate) const PROBE: u16 = 7;
     /// The first version whose snapshots batch streams and page the chunk list.
     pub(crate) const BATCHED_SNAPSHOTS: u16 = 7;
 
-    /// The latest that both speak.
+    /// Returns the highest version that both sides support.
     #[must_use]
     pub(crate) fn with(self, other: Self) -> Option<u16> {
         let latest = self.max.min(other.max);
@@ -121,87 +141,109 @@ impl From<Result<(), String>> for Welcome {
     }
 }
 
-/// What it is answered.
+/// The response to a [`Hello`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "welcome", rename_all = "kebab-case")]
 pub(crate) enum Welcome {
-    /// This is who I am.
+    /// The node's status.
     Node(Box<About>),
-    /// I am part of it now, and for good.
+    /// The node has durably joined the cluster.
     Joined,
-    /// It is done, or about to be.
+    /// The request has been carried out or is under way.
     Done,
-    /// Go on, in this version. Earlier ones tell no time, nor how many shards a storage class has there.
+    /// The peer connection is accepted with this protocol version. Older versions send neither their time nor their
+    /// number of shards per storage class.
+    #[serde(rename = "linked")]
     Linked { protocol: u16, time: Option<Time>, class_shards: Option<u8> },
-    /// You have had this life, and know nothing of it.
-    Forgotten { life: Life },
-    /// No.
-    Refused { why: String },
+    /// The caller's data directory is stale: it has no record of this incarnation, which the responder has seen.
+    #[serde(rename = "forgotten")]
+    Forgotten {
+        #[serde(rename = "life")]
+        life: Life,
+    },
+    /// The request is rejected.
+    #[serde(rename = "refused")]
+    Refused {
+        #[serde(rename = "why")]
+        why: String,
+    },
 }
 
-/// What a node tells everybody who asks.
+/// The status that a node reports to any caller on its peer port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct About {
     pub(crate) id: NodeId,
     pub(crate) key: Fingerprint,
     pub(crate) version: String,
     pub(crate) groups_count: u32,
-    /// Where it stands, if its settings say so.
+    /// The node's availability zone, or empty if none is configured.
     #[serde(default)]
     pub(crate) zone: String,
-    /// None while it waits for one.
+    /// The active membership. `None` until the node has joined a cluster.
     pub(crate) cluster: Option<Membership>,
     /// The membership that the node has recorded for its next start, if it differs from `cluster`.
     #[serde(default)]
     pub(crate) next_cluster: Option<Membership>,
-    /// It serves alone while it waits, and others get what it has.
+    /// True if the node serves standalone while it waits to join. The other nodes will replicate its data.
     #[serde(default)]
     pub(crate) has_data: bool,
-    /// Groups in which it has no say yet, since it has taken the place of another.
+    /// Number of groups in which the node does not vote yet, because it replaces another node or has lost data.
     #[serde(default)]
+    #[serde(rename = "mute_count")]
     pub(crate) mute_count: u64,
-    /// The leader of each group, as the node has heard.
+    /// The leader of each group, as far as the node knows.
     pub(crate) leaders: Vec<(u32, NodeId)>,
-    /// Groups that it leads and serves: an entry of its own is committed, and all before it by that.
+    /// Number of groups that the node leads and serves: it has committed an entry of its term, and so all earlier ones.
     #[serde(default)]
     pub(crate) serving_count: u64,
-    /// Entries that another node lacks at most, of those groups. None while one of the others is not heard.
+    /// Largest follower lag in the groups that the node serves, in entries. `None` while a follower is unreachable.
     #[serde(default)]
     pub(crate) lag_entries: Option<u64>,
-    /// The operator wants it to lead nothing.
+    /// True if the operator has drained the node.
     #[serde(default)]
+    #[serde(rename = "is_resting")]
     pub(crate) is_resting: bool,
-    /// What somebody should look at there.
+    /// Health conditions that need an operator's attention.
     #[serde(default)]
     pub(crate) conditions: Vec<String>,
     /// The reason why `/readyz` fails on this node, if it does.
     #[serde(default)]
     pub(crate) not_ready: Option<String>,
+    /// Seconds since the node stopped being ready. `None` if it is ready or has never been. Not sent by version 0.2.0.
+    #[serde(default)]
+    pub(crate) not_ready_secs: Option<u64>,
     /// Peers to which this node has no working connection.
     #[serde(default)]
     pub(crate) unreachable: Vec<NodeId>,
-    /// The name of the place where its tier is; empty when it has none, and none while it does not know.
+    /// Seconds since each unreachable peer was disconnected, if it was ever connected. Not sent by version 0.2.0.
+    #[serde(default)]
+    pub(crate) unreachable_secs: Vec<(NodeId, u64)>,
+    /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     #[serde(default)]
     pub(crate) tier: Option<String>,
-    /// The groups that it leads and serves.
+    /// The groups that the node leads and serves.
     #[serde(default)]
+    #[serde(rename = "led")]
     pub(crate) led: Vec<Led>,
-    /// Those that it copies from another node.
+    /// The groups for which the node is installing a snapshot.
     #[serde(default)]
+    #[serde(rename = "copied")]
     pub(crate) copied: Vec<u32>,
-    /// That it has the secret of `--join`.
+    /// Proof that the node knows the join secret.
     pub(crate) proof: Option<String>,
 }
 
-/// See [`GroupLed`].
+/// The wire form of [`GroupLed`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Led {
     pub(crate) group: u32,
     pub(crate) term: u64,
     pub(crate) lag_entries: u64,
     pub(crate) lag_ms: u64,
+    #[serde(rename = "disks")]
     pub(crate) disks: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "goes_to")]
     pub(crate) goes_to: Option<NodeId>,
 }
 
@@ -219,7 +261,7 @@ impl About {
         self.next_cluster.as_ref().or(self.cluster.as_ref())
     }
 
-    /// A node of this version that knows of nobody and leads nothing.
+    /// Returns the status of a node of this version that has no cluster and leads no groups.
     #[must_use]
     pub(crate) fn new(id: NodeId, key: Fingerprint, groups_count: u32) -> Self {
         Self {
@@ -238,7 +280,9 @@ impl About {
             is_resting: false,
             conditions: Vec::new(),
             not_ready: None,
+            not_ready_secs: None,
             unreachable: Vec::new(),
+            unreachable_secs: Vec::new(),
             tier: None,
             led: Vec::new(),
             copied: Vec::new(),
@@ -247,29 +291,31 @@ impl About {
     }
 }
 
-/// Says something.
+/// Sends a handshake message as JSON, and flushes it.
 ///
 /// # Errors
-/// When the connection is gone.
+///
+/// If the connection is closed.
 pub(crate) async fn say(to: &mut (impl AsyncWrite + Unpin), what: &impl Serialize) -> io::Result<()> {
     let parcel = Parcel { head: serde_json::to_vec(what)?, payload: Vec::new() };
     frame::write(to, &parcel).await?;
     to.flush().await
 }
 
-/// Waits for what the other end says.
+/// Receives a handshake message.
 ///
 /// # Errors
-/// When it says nothing, or what is not understood.
+///
+/// If no message arrives in time, or the message is invalid.
 pub(crate) async fn hear<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
     let heard = tokio::time::timeout(TIME_MAX, frame::read(from, TEXT_BYTES_MAX)).await;
     let text = heard.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     Ok(serde_json::from_slice(&text.ok_or(io::ErrorKind::UnexpectedEof)?)?)
 }
 
-/// A node answers at once, or it does not listen.
+/// Time to wait for a handshake message. A working node responds immediately.
 const TIME_MAX: Duration = Duration::from_secs(5);
-/// A cluster has few nodes.
+/// Maximum size of a handshake message, in bytes. Ample, because a cluster has few nodes.
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]
@@ -288,7 +334,7 @@ mod tests {
     #[tokio::test]
     async fn garbage_is_no_hello() {
         let mut out = Vec::new();
-        say(&mut out, &"GET / HTTP/1.1").await.expect("a vector takes all");
+        say(&mut out, &"GET / HTTP/1.1").await.expect("writing to a vector cannot fail");
         assert!(hear::<Hello>(&mut &out[..]).await.is_err());
         assert!(hear::<Hello>(&mut &b"GET / HTTP/1.1\r\n\r\n"[..]).await.is_err());
     }

@@ -1,5 +1,6 @@
-//! The key of a node, by which the others know it: made with its data directory, and recorded with the cluster (ADR 0017). Nobody signs for
-//! anybody else, and nothing expires.
+//! Node identity: a self-signed key pair, created with the data directory and pinned in the membership (ADR 0017).
+//!
+//! There is no certificate authority, and nothing expires.
 
 use std::fmt;
 use std::io;
@@ -19,34 +20,36 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::whole_file;
 
-/// A node's certificate, which it has signed itself, and the key to it.
+/// A node's self-signed certificate and its private key.
 #[derive(Debug)]
 pub(crate) struct Identity {
     pub(crate) certificate: CertificateDer<'static>,
     pub(crate) key: PrivateKeyDer<'static>,
 }
 
-/// What others know of it: the SHA-256 of the certificate.
+/// The SHA-256 hash of a node's certificate, by which other nodes identify it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct Fingerprint([u8; 32]);
 
-/// What a node that waits for its cluster says to its operator, and to nobody else: how to know it, and a secret that it can be asked with.
+/// The code that a waiting node prints for its operator only: half of its fingerprint, which authenticates the node,
+/// and a secret, which authorizes the join request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct JoinCode {
     half_fingerprint: [u8; 16],
     secret: [u8; 16],
 }
 
-/// What nodes have in common that find together by themselves (`millrace serve --join`).
+/// The shared secret of nodes that form a cluster automatically (`millrace serve --join`).
 #[derive(Clone)]
 pub(crate) struct JoinSecret(hmac::Key);
 
 impl JoinSecret {
-    /// That in a file, if one is named.
+    /// Reads the secret from `file`. Returns `None` if the path is empty.
     ///
     /// # Errors
-    /// When it cannot be read, or could be guessed. The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be read or the secret is too short.
     pub(crate) fn read(file: &Path) -> Result<Option<Self>, String> {
         if file.as_os_str().is_empty() {
             return Ok(None);
@@ -55,19 +58,21 @@ impl JoinSecret {
         let secret = std::fs::read(file).map_err(|error| refused(&error))?;
         if secret.trim_ascii().len() < SECRET_BYTES_MIN {
             return Err(refused(&format!(
-                "it needs {SECRET_BYTES_MIN} random characters at least, as `openssl rand -hex 32` makes them"
+                "the secret must have at least {SECRET_BYTES_MIN} random characters. Generate one with `openssl \
+                 rand -hex 32`"
             )));
         }
         Ok(Some(Self(hmac::Key::new(hmac::HMAC_SHA256, secret.trim_ascii()))))
     }
 
-    /// The code of the node with this key.
+    /// Derives the join code of the node with this fingerprint.
     #[must_use]
     pub(crate) fn code(&self, of: Fingerprint) -> JoinCode {
         JoinCode { half_fingerprint: half(of), secret: self.sign(b"code", of) }
     }
 
-    /// What that node may show to anybody. It is of no use to who lacks its key.
+    /// Derives a public proof that the node with this fingerprint knows the secret. It is useless without the node's
+    /// key.
     #[must_use]
     pub(crate) fn proof(&self, of: Fingerprint) -> String {
         URL_SAFE_NO_PAD.encode(self.sign(b"proof", of))
@@ -79,13 +84,14 @@ impl JoinSecret {
 }
 
 impl Identity {
-    /// That of a data directory; made when there is none.
+    /// Loads the identity from a data directory, and generates it first if there is none.
     ///
     /// # Errors
-    /// When it cannot be made, or read. The text is for the operator.
+    ///
+    /// A message for the operator, if the key file cannot be created or read.
     pub(crate) fn of(data: &Path) -> Result<Arc<Self>, String> {
         let path = data.join(FILE);
-        let failed = |what: &dyn fmt::Display| format!("{}: {what}", path.display());
+        let failed = |what: &dyn fmt::Display| format!("cannot load or create the node key {}: {what}", path.display());
         if !path.exists() {
             let made =
                 rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).map_err(|error| failed(&error))?;
@@ -97,7 +103,7 @@ impl Identity {
         Ok(Arc::new(Self { certificate, key }))
     }
 
-    /// What others know it by.
+    /// Returns the fingerprint of the node's certificate.
     #[must_use]
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
@@ -105,7 +111,7 @@ impl Identity {
 }
 
 impl Fingerprint {
-    /// That of a certificate.
+    /// Computes the fingerprint of a certificate.
     #[must_use]
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> Self {
         let hash = digest(&SHA256, certificate);
@@ -130,15 +136,16 @@ impl TryFrom<String> for Fingerprint {
 
     fn try_from(text: String) -> Result<Self, String> {
         let bytes = URL_SAFE_NO_PAD.decode(&text).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("`{text}` is no fingerprint"))
+        bytes.map(Self).ok_or_else(|| format!("`{text}` is not a valid key fingerprint"))
     }
 }
 
 impl JoinCode {
-    /// A new one for this node.
+    /// Generates a random code for the node with this fingerprint.
     ///
     /// # Errors
-    /// When the system has no randomness.
+    ///
+    /// If the system's random number generator fails.
     pub(crate) fn new(of: Fingerprint) -> io::Result<Self> {
         Ok(Self { half_fingerprint: half(of), secret: random()? })
     }
@@ -153,26 +160,27 @@ impl JoinCode {
         text.strip_prefix('-').map_or_else(|| text.clone(), |rest| format!("+{rest}"))
     }
 
-    /// Whether it was said by the node with this key.
+    /// Returns whether the code belongs to the node with this fingerprint.
     #[must_use]
     pub(crate) fn is_of(&self, node: Fingerprint) -> bool {
         self.half_fingerprint == half(node)
     }
 
-    /// Whether somebody knows it. Takes the same time whatever was said.
+    /// Returns whether `presented` has this code's secret. The comparison takes constant time.
     #[must_use]
     pub(crate) fn is(&self, said: &str) -> bool {
         said.parse::<Self>().is_ok_and(|said| said.secret.ct_eq(&self.secret).into())
     }
 }
 
-/// Bytes that nobody can guess.
+/// Returns cryptographically secure random bytes.
 ///
 /// # Errors
-/// When the system has none.
+///
+/// If the system's random number generator fails.
 pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system has no randomness"))?;
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system's random number generator failed"))?;
     Ok(bytes)
 }
 
@@ -193,16 +201,16 @@ impl FromStr for JoinCode {
         let decoded = URL_SAFE_NO_PAD.decode(text.replace('+', "-"));
         let bytes: Option<[u8; 32]> = decoded.ok().and_then(|bytes| bytes.try_into().ok());
         let bytes = bytes
-            .ok_or_else(|| format!("`{text}` is not the code that a node shows while it waits for its cluster"))?;
+            .ok_or_else(|| format!("`{text}` is not a valid join code. Copy the code that the node printed at start-up"))?;
         let (half_fingerprint, secret) = bytes.split_at(16);
         let half = |half: &[u8]| half.try_into().expect("half of 32 bytes");
         Ok(Self { half_fingerprint: half(half_fingerprint), secret: half(secret) })
     }
 }
 
-/// In all certificates: nobody looks at names.
+/// The name in every self-signed node certificate. It is never verified.
 pub(crate) const SERVER_NAME: &str = "millrace";
-/// Anybody can try guesses against a proof.
+/// Minimum length of a join secret. Proofs are public, so a short secret could be guessed offline.
 const SECRET_BYTES_MIN: usize = 32;
 const FILE: &str = "node.pem";
 

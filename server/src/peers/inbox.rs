@@ -1,4 +1,4 @@
-//! What comes on one connection: the other end of an `Outbox`.
+//! The receiving side of a peer connection, and the counterpart of `Outbox`.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, BufReader};
 use super::compression::aside;
 use super::frame::{self, Form, LINE_BYTES_MAX};
 
-/// Messages in the order in which they were sent.
+/// Reads and decodes the messages of one connection, in order.
 pub(crate) struct Inbox<R> {
     from: BufReader<R>,
     decompressor: Decompressor,
@@ -18,7 +18,7 @@ pub(crate) struct Inbox<R> {
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
-    /// Those of a connection.
+    /// Creates an inbox that reads from a connection.
     #[must_use]
     pub(crate) fn new(from: R) -> Self {
         Self {
@@ -28,17 +28,20 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         }
     }
 
-    /// Waits for the next one; `None` at the end of the connection. None has more than [`LINE_BYTES_MAX`], however it came.
+    /// Returns the next message, or `None` at the end of the connection.
+    ///
+    /// A decoded message has at most [`LINE_BYTES_MAX`] bytes, whatever its encoding.
     ///
     /// # Errors
-    /// When the connection breaks, and when what comes is no message.
+    ///
+    /// If the connection fails, or a frame is invalid.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         while let Some((form, bytes)) = frame::read_any(&mut self.from, LINE_BYTES_MAX).await? {
             let message = match form {
                 Form::Plain => bytes,
                 Form::Compressed => self.unpack(bytes).await?,
                 Form::Terse => {
-                    self.terse.restore(&bytes).map_err(|_| io::Error::other("a terse message makes no sense"))?.into()
+                    self.terse.restore(&bytes).map_err(|_| io::Error::other("received an invalid delta-encoded message"))?.into()
                 }
             };
             // An empty message is a keepalive.
@@ -62,5 +65,5 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
 }
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// Text may have been so many times larger.
+/// The assumed compression ratio, for estimating the work of decompression. Typical of text.
 const PLAIN_PER_PACKED: usize = 16;

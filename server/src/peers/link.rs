@@ -1,4 +1,4 @@
-//! Links that this node opens: each is there again as soon as the other node is.
+//! Outgoing peer connections, which reconnect with exponential backoff.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,19 +22,20 @@ use super::membership::NodeId;
 use super::outbox::Outbox;
 use crate::{clock, version};
 
-/// Those of one front.
+/// The outgoing connections of one worker.
 pub(crate) struct Links {
     peers: Peers,
     mail: BTreeMap<ReplicaId, Rc<Outbox>>,
-    /// What other nodes are asked.
+    /// The requests that are forwarded to other nodes.
     pub(crate) asks: Asks,
 }
 
 impl Links {
-    /// Links that are not open yet; see [`Links::keep`].
+    /// Creates the connections in the disconnected state. [`Links::keep`] opens them.
     ///
     /// # Errors
-    /// When the system has no randomness.
+    ///
+    /// If the system's random number generator fails.
     pub(crate) fn new(peers: Peers) -> io::Result<Self> {
         let others = || peers.membership.ids().filter(|id| *id != peers.me);
         let lines = || others().map(|id| (id, Rc::new(peers.outbox(id)))).collect();
@@ -42,7 +43,7 @@ impl Links {
         Ok(Self { mail: lines(), asks, peers })
     }
 
-    /// Tells another node something. It may be lost.
+    /// Sends a replication message to a peer. Delivery is not guaranteed.
     pub(crate) fn post(&self, to: ReplicaId, mail: Mail) {
         let is_taken = |line: &Outbox| !matches!(mail, Mail::Group(group, _) if line.lacks(group));
         if let Some(line) = self.mail.get(&to).filter(|line| line.is_open() && is_taken(line)) {
@@ -59,7 +60,7 @@ impl Links {
         }
     }
 
-    /// Keeps all links open. `settle` is told what has come of what was asked.
+    /// Keeps all connections open, and calls `on_outcome` with the outcome of each forwarded request.
     pub(crate) async fn keep(self: Rc<Self>, settle: impl Fn(u64, Outcome) + Clone + 'static) {
         for (to, line) in &self.mail {
             let (links, line, to) = (Rc::clone(&self), Rc::clone(line), *to);
@@ -86,12 +87,14 @@ impl Links {
         }
     }
 
-    /// Greets the other nodes now and then, by a link that says nothing: they hear how old this one is, and tell the time. One front does it.
+    /// Repeats the handshake with each peer periodically, on a connection that carries no messages.
+    ///
+    /// The peers learn this node's current incarnation, and report their time. One worker of each node runs this.
     pub(crate) async fn greet(self: Rc<Self>) {
         let (mut greeted, mut was_wrong) = (Instant::now(), false);
         loop {
             tokio::time::sleep(CLOCK_LOOK).await;
-            // The clock may have been put right just now, as after a pause of the whole machine.
+            // Repeat the handshake early if the clock skew has just appeared or disappeared, as after a VM pause.
             if greeted.elapsed() < GREETING_PAUSE && clock::condition().is_some() == was_wrong {
                 continue;
             }
@@ -100,21 +103,21 @@ impl Links {
                 match self.open(*to, Lane::Mail).await {
                     Ok((mut link, ..)) => drop(link.shutdown().await),
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                        tracing::warn!(node = %NodeId(to.0), "links to another node could not be opened again: {error}");
+                        tracing::warn!(node = %NodeId(to.0), %error, "peer handshake rejected; open connections could not be re-established if they failed");
                     }
-                    // The links themselves find that out.
+                    // The long-lived connections detect other failures themselves.
                     Err(_) => {}
                 }
             }
             let wrong = clock::condition();
-            wrong.iter().filter(|_| !was_wrong).for_each(|wrong| tracing::warn!("this node: {wrong}"));
+            wrong.iter().filter(|_| !was_wrong).for_each(|wrong| tracing::warn!(detail = %wrong, "clock skew detected"));
             (greeted, was_wrong) = (Instant::now(), wrong.is_some());
         }
     }
 
     async fn keep_one(&self, to: ReplicaId, lane: Lane, line: &Outbox, heard: impl Fn(Line), lost: impl Fn()) {
         let mut pause = PAUSE_MIN;
-        // Whether it was a refusal that was told last: that is news after a node was merely away.
+        // Whether the last logged failure was a rejection. A rejection is logged even after a connection failure was.
         let mut told = None;
         loop {
             let ended = match self.open(to, lane).await {
@@ -139,16 +142,18 @@ impl Links {
                 && told.replace(is_refused) != Some(is_refused)
             {
                 let node = NodeId(to.0);
-                tracing::warn!(%node, ?lane, "no link to another node: {error}. It is tried until there is one");
+                tracing::warn!(%node, connection = ?lane, %error, "peer connection failed; retrying");
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(if is_refused { REFUSED_PAUSE_MAX } else { PAUSE_MAX });
         }
     }
 
-    /// Gives back the protocol that is spoken, too, and how many shards a storage class has there.
+    /// Opens a connection and performs the handshake.
+    ///
+    /// Also returns the negotiated protocol version, and the peer's number of shards per storage class.
     async fn open(&self, to: ReplicaId, lane: Lane) -> io::Result<(Channel, u16, u8)> {
-        let node = self.peers.membership.member(to).expect("links go to members");
+        let node = self.peers.membership.member(to).expect("connections are opened only to members");
         let address = &node.address;
         let mut stream = if self.peers.membership.is_encrypted || Certified::in_force().is_some() {
             self.peers.reach(node).await?
@@ -176,19 +181,19 @@ impl Links {
             }
             Welcome::Forgotten { life } => {
                 self.peers.own_up(node.id, life).await?;
-                Err(io::Error::other(format!("{address} has heard something newer of this node")))
+                Err(io::Error::other(format!("{address} has seen a later incarnation of this node")))
             }
             Welcome::Refused { why } => {
-                Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("{address} refuses it: {why}")))
+                Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("{address} rejected the connection: {why}")))
             }
             Welcome::Node(_) | Welcome::Joined | Welcome::Done => {
-                Err(io::Error::other(format!("{address} is confused")))
+                Err(io::Error::other(format!("{address} sent an unexpected handshake response")))
             }
         }
     }
 }
 
-/// Writes what is posted and hears the answers, until the connection breaks.
+/// Writes queued messages and receives responses until the connection fails.
 async fn carry(
     stream: Channel,
     protocol: u16,
@@ -201,9 +206,9 @@ async fn carry(
     let hearing = async {
         let mut inbox = Inbox::new(keepalive.watch(read));
         while let Some(bytes) = inbox.next().await? {
-            heard(Line::unpack(&bytes).map_err(|_| io::Error::other("it says what this version does not know"))?);
+            heard(Line::unpack(&bytes).map_err(|_| io::Error::other("the peer sent a message that this version cannot decode"))?);
         }
-        Err(io::Error::other("the other node has closed it"))
+        Err(io::Error::other("the peer closed the connection"))
     };
     tokio::select! {
         written = line.write_to(write, terse) => written,
@@ -212,14 +217,15 @@ async fn carry(
     }
 }
 
-/// Between two attempts, at first and later.
+/// Bounds of the backoff between connection attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Whoever refuses a link rarely thinks better of it, and logs each attempt. But a new node is one that is not known everywhere yet.
+/// Maximum backoff after a rejection. A rejection rarely resolves itself, and the peer logs each attempt. The backoff
+/// stays short because a new node is rejected until every peer knows it.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A copy of a directory is known to be old once its node has lived on for so long.
+/// Interval between periodic handshakes. A copy of a data directory becomes detectably stale after this time.
 const GREETING_PAUSE: Duration = Duration::from_secs(10);
-/// How often it is looked whether the machine's clock was set.
+/// Interval at which the system clock is checked for a change in skew.
 const CLOCK_LOOK: Duration = Duration::from_secs(1);
-/// How often it is looked whether somebody else leads by now.
+/// Interval at which forwarded requests are checked for a change of leader.
 const LOOK: Duration = Duration::from_millis(100);

@@ -1,10 +1,13 @@
-//! Whether a node runs on an old copy of its directory. It has forgotten votes and entries then, and with its old say somebody could come to lead who
-//! lacks what was acknowledged. A copy cannot know that it is one, so nodes remember each other (docs/adr/0026).
+//! Incarnations: detection of a node that runs on a stale copy of its data directory (ADR 0026).
 //!
-//! A directory records its *lives*, one for each start, and how old each has become. Every link begins with them. Whoever has been told of a life
-//! that is not among them, or of a greater age, refuses the link.
+//! Such a node has forgotten votes and entries. If it voted, a node that is missing acknowledged entries could become
+//! leader. A copy cannot detect that it is stale, so nodes remember each other's incarnations.
 //!
-//! Invariant: nobody is told of a life or an age before it is durable here.
+//! A data directory records one incarnation for each start, with an age that advances while the process runs. Every
+//! handshake carries this history. A peer that remembers an incarnation that is not in the history, or a greater age,
+//! rejects the connection.
+//!
+//! Invariant: an incarnation or an age is sent to a peer only after it is durable on this node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,52 +20,54 @@ use super::identity::random;
 use super::membership::{Mark, NodeId};
 use super::whole_file;
 
-/// The time of one process on a directory.
+/// One run of a process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Life {
-    /// Counts the starts.
+    /// The number of the start.
     number: u64,
-    /// Random: a copy gives the same numbers again.
+    /// A random ID, because a copy of the directory would reuse the same numbers.
     name: u64,
-    /// Counts [`Lives::grow_older`].
+    /// The number of calls to [`Lives::grow_older`].
     age: u64,
 }
 
-/// Those of this directory, and the last of each other node.
+/// This node's incarnation history, and the latest known incarnation of each peer.
 #[derive(Debug)]
 pub(crate) struct Lives {
     data: PathBuf,
     known: Mutex<Known>,
-    /// Held while the file is written. True once this is known to be an old copy: then the file is the next process's.
+    /// Locked while the file is written. True once the directory is known to be stale, after which only the next
+    /// process may write the file.
     is_over: Mutex<bool>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Known {
-    /// In order.
+    /// This node's incarnations, oldest first.
     own: Vec<Life>,
     others: BTreeMap<NodeId, Life>,
 }
 
-/// How the lives of another node go with what it has told before.
+/// The result of comparing a peer's incarnations with the one that this node remembers.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Met {
-    /// It lives on.
+    /// The peer is in the same incarnation.
     Again,
-    /// It has begun since.
+    /// The peer has restarted, or was not known before.
     Anew,
-    /// It knows nothing of this.
+    /// The peer has no record of this incarnation, so its data directory is stale.
     Forgetful(Life),
 }
 
 impl Lives {
-    /// Begins a life. On a full disk the last one goes on.
+    /// Starts a new incarnation. If it cannot be written, as on a full disk, the previous incarnation continues.
     ///
     /// # Errors
-    /// When the system refuses to read what was recorded, or has no randomness.
+    ///
+    /// If the file cannot be read, or the system's random number generator fails.
     pub(crate) fn begin(data: &Path) -> io::Result<Self> {
         let known = match std::fs::read(data.join(FILE)) {
-            // With a damaged one it is taken for an old copy, which heals.
+            // With a corrupt file the node looks like a stale copy, from which it recovers by itself.
             Ok(text) => serde_json::from_slice(&text).unwrap_or_default(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Known::default(),
             Err(error) => return Err(error),
@@ -74,26 +79,29 @@ impl Lives {
             own.drain(..own.len().saturating_sub(LIVES_MAX));
         });
         if let Err(error) = begun {
-            tracing::warn!("cannot record this start in {}: {error}", data.join(FILE).display());
+            tracing::warn!(path = %data.join(FILE).display(), %error, "failed to record the new incarnation");
         }
         Ok(lives)
     }
 
-    /// What others are told.
+    /// Returns this node's durable incarnation history, for the handshake.
     #[must_use]
     pub(super) fn own(&self) -> Vec<Life> {
         lock(&self.known).own.clone()
     }
 
-    /// From now on a copy that was made before is an old one. What others have told is durable, too. It blocks.
+    /// Advances the age of the current incarnation, which makes every earlier copy of the directory detectably stale.
+    ///
+    /// Also persists the peers' incarnations. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the file cannot be written.
     pub(super) fn grow_older(&self) -> io::Result<()> {
         self.record(|own| own.last_mut().into_iter().for_each(|life| life.age = life.age.saturating_add(1)))
     }
 
-    /// Another node tells its lives.
+    /// Checks a peer's incarnation history against the remembered incarnation, and remembers the latest one.
     pub(super) fn meet(&self, node: NodeId, lives: &[Life]) -> Met {
         let others = &mut lock(&self.known).others;
         let before = others.get(&node).copied();
@@ -104,17 +112,19 @@ impl Lives {
         if before.map(|life| life.name) == lives.last().map(|life| life.name) { Met::Again } else { Met::Anew }
     }
 
-    /// Whether this directory has had such a life. An answer may be to what was said before it grew older.
+    /// Returns whether this directory has had the incarnation. A peer's rejection may refer to an outdated handshake.
     #[must_use]
     pub(super) fn has_had(&self, life: Life) -> bool {
         life.is_among(&lock(&self.known).own)
     }
 
-    /// This is an old copy. From its next start on it has no say until it has all again, and so the others may listen to it. It blocks. False
-    /// when that was known.
+    /// Records that this directory is a stale copy. Returns false if that was already recorded. Blocks on disk I/O.
+    ///
+    /// From its next start the node is non-voting until it has caught up, so its peers can safely accept it again.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the marker or the file cannot be written.
     pub(super) fn own_up(&self, forgotten: Life) -> io::Result<bool> {
         let mut is_over = lock(&self.is_over);
         if *is_over {
@@ -123,7 +133,7 @@ impl Lives {
         Mark::damaged(&self.data).begin()?;
         let mut known = lock(&self.known).clone();
         let last = known.own.last().map_or(0, |last| last.number).max(forgotten.number);
-        // A third node may know of some more.
+        // Skip ahead, because a third node may remember later incarnations.
         known.own = vec![Life::behind(last.saturating_add(LIVES_MAX as u64))?];
         self.write(&known)?;
         *is_over = true;
@@ -151,7 +161,7 @@ impl Life {
         Ok(Self { number: number.saturating_add(1), name: u64::from_le_bytes(random()?), age: 0 })
     }
 
-    /// Whether whoever has had these lives knows of this one.
+    /// Returns whether this incarnation is in `history`, or is older than all of it.
     fn is_among(self, lives: &[Self]) -> bool {
         lives.first().is_some_and(|first| self.number < first.number)
             || lives.iter().any(|life| life.name == self.name && life.age >= self.age)
@@ -163,7 +173,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 const FILE: &str = "lives.json";
-/// Earlier ones are forgotten, and whatever somebody remembers of that time is taken for true.
+/// Maximum length of the history. An older incarnation that a peer remembers is assumed to be genuine.
 const LIVES_MAX: usize = 64;
 
 #[cfg(test)]
@@ -204,12 +214,12 @@ mod tests {
         other.meet(NODE, &lives.own());
         other.grow_older().expect("recorded");
         let (copy, other) = (begin(&copy_dir), begin(&other_dir));
-        let Met::Forgetful(forgotten) = other.meet(NODE, &copy.own()) else { panic!("it is an old copy") };
+        let Met::Forgetful(forgotten) = other.meet(NODE, &copy.own()) else { panic!("the copy is stale") };
         assert!(lives.has_had(forgotten) && !copy.has_had(forgotten));
         assert!(copy.own_up(forgotten).expect("recorded") && Mark::damaged(copy_dir.path()).is_there());
         copy.grow_older().expect("nothing is written");
-        assert_eq!(other.meet(NODE, &copy.own()), Met::Forgetful(forgotten), "this process has its old say");
+        assert_eq!(other.meet(NODE, &copy.own()), Met::Forgetful(forgotten), "this process is still a voter");
         assert_eq!(other.meet(NODE, &begin(&copy_dir).own()), Met::Anew);
-        assert!(matches!(other.meet(NODE, &begin(&node).own()), Met::Forgetful(_)), "now the first one is old");
+        assert!(matches!(other.meet(NODE, &begin(&node).own()), Met::Forgetful(_)), "now the original is stale");
     }
 }

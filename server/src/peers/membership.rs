@@ -1,4 +1,4 @@
-//! Who belongs to a cluster: recorded in the data directory of each node when it is founded.
+//! Cluster membership, which every node stores in its data directory, and the marker files that restrict a node's role.
 
 use std::fmt;
 use std::fs;
@@ -16,46 +16,46 @@ use super::whole_file;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Membership {
-    /// Its name, made up when it is founded.
+    /// The cluster's ID, generated when the cluster is created.
     pub(crate) cluster: ClusterId,
-    /// Whether links between its nodes are encrypted. Only on one machine they need not be.
+    /// True if peer connections use TLS. May be false only if all nodes are on one machine.
     pub(crate) is_encrypted: bool,
-    /// How often it has changed since.
+    /// Number of membership changes since the cluster was created.
     #[serde(default)]
     pub(crate) changes: u32,
-    /// Of a cluster that was made of a node with data.
+    /// Set if the cluster was created from a standalone node with data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) origin: Option<Origin>,
-    /// Who has a replica of all groups.
+    /// The members. Each has a replica of every group.
     pub(crate) nodes: Vec<Member>,
 }
 
-/// The node that had data before it had others.
+/// The standalone node whose data a cluster started with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
-    /// Its groups, which are everybody's by that.
+    /// The origin's number of data groups, which all other nodes adopt.
     pub(crate) groups_count: u32,
-    /// The others get what there is, and have no vote yet.
+    /// True while the origin is the only voter and the other nodes are learners.
     pub(crate) is_alone: bool,
 }
 
-/// One node.
+/// A member of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Member {
     pub(crate) id: NodeId,
-    /// Where the others reach it: address or name, and port.
+    /// The peer address: an IP address or host name, and a port.
     pub(crate) address: String,
-    /// How the others know it.
+    /// The fingerprint that authenticates the node.
     pub(crate) key: Fingerprint,
-    /// It gets what there is, and has no vote yet.
+    /// True if the node replicates data but does not vote yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_learner: bool,
 }
 
-/// A number that is written in hexadecimal.
+/// Declares ID types that are written in hexadecimal.
 macro_rules! ids {
     ($($(#[doc = $doc:literal])+ $name:ident($number:ty, $format:literal);)+) => {$(
         $(#[doc = $doc])+
@@ -73,7 +73,7 @@ macro_rules! ids {
             type Err = String;
 
             fn from_str(text: &str) -> Result<Self, String> {
-                <$number>::from_str_radix(text, 16).map(Self).map_err(|_| format!("`{text}` is no id"))
+                <$number>::from_str_radix(text, 16).map(Self).map_err(|_| format!("`{text}` is not a valid hexadecimal ID"))
             }
         }
 
@@ -94,9 +94,9 @@ macro_rules! ids {
 }
 
 ids! {
-    /// A cluster.
+    /// The ID of a cluster.
     ClusterId(u128, "{:032x}");
-    /// A node: the replicas of one data directory.
+    /// The ID of a node, shared by all replicas in its data directory.
     NodeId(u64, "{:016x}");
 }
 
@@ -107,10 +107,11 @@ impl From<NodeId> for ReplicaId {
 }
 
 impl Membership {
-    /// What a data directory says, if it says anything.
+    /// Reads the membership from a data directory. Returns `None` if the node is not a cluster member.
     ///
     /// # Errors
-    /// When that cannot be read, or is not as it was written. The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be read or is corrupt.
     pub(crate) fn load(data: &Path) -> Result<Option<Self>, String> {
         let path = data.join(FILE);
         let text = match fs::read_to_string(&path) {
@@ -119,7 +120,8 @@ impl Membership {
         };
         let damaged = || {
             format!(
-                "{} is not as it was written. Copy it from the data directory of another node of the cluster: it is the same there",
+                "{} is corrupt. Copy it from the data directory of another node of the cluster; all nodes have \
+                 the same file",
                 path.display()
             )
         };
@@ -130,10 +132,11 @@ impl Membership {
         toml::from_str(covered).map(Some).map_err(|_| damaged())
     }
 
-    /// Records it, whole or not at all.
+    /// Writes the membership to a data directory atomically.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the file cannot be written.
     pub(crate) fn record(&self, data: &Path) -> io::Result<()> {
         let covered = format!(
             "# Written when the cluster was founded, and when its nodes changed; the same on all of them.\n{}",
@@ -143,8 +146,10 @@ impl Membership {
         whole_file::put(data, FILE, &format!("{covered}{CHECKSUM}{checksum:08x}\n"))
     }
 
-    /// The same with another node in the place of one that is lost. The place says which groups it leads while all is well,
-    /// and whether it has a vote.
+    /// Returns the membership in which `successor` replaces `lost`.
+    ///
+    /// The successor inherits the position, which determines the groups that it leads by default, and the voting
+    /// status.
     #[must_use]
     pub(crate) fn with(&self, lost: NodeId, successor: Member) -> Self {
         let node = |node: &Member| {
@@ -153,30 +158,30 @@ impl Membership {
         Self { changes: self.changes + 1, nodes: self.nodes.iter().map(node).collect(), ..self.clone() }
     }
 
-    /// Whether one of its nodes has a vote by now.
+    /// Returns whether a member is a voter.
     #[must_use]
     pub(crate) fn has_vote(&self, node: &Member) -> bool {
         !node.is_learner && self.origin.is_none_or(|origin| !origin.is_alone || origin.node == node.id)
     }
 
-    /// Those who have one.
+    /// Returns the voters.
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.nodes.iter().filter(|node| self.has_vote(node))
     }
 
-    /// Those who have none yet.
+    /// Returns the IDs of the members that do not vote yet.
     pub(crate) fn learners(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.nodes.iter().filter(|node| !self.has_vote(node)).map(|node| node.id.into())
     }
 
-    /// The same with more nodes, which have no vote yet.
+    /// Returns the membership with additional learners.
     #[must_use]
     pub(crate) fn with_learners(&self, new: &[Member]) -> Self {
         let new = new.iter().map(|node| Member { is_learner: true, ..node.clone() });
         Self { changes: self.changes + 1, nodes: self.nodes.iter().cloned().chain(new).collect(), ..self.clone() }
     }
 
-    /// The same with a vote for the first of those that were added without one; `None` when there is none.
+    /// Returns the membership in which the first added learner is promoted, or `None` if there is no such learner.
     #[must_use]
     pub(crate) fn with_vote(&self) -> Option<Self> {
         let mut next = Self { changes: self.changes + 1, ..self.clone() };
@@ -184,15 +189,18 @@ impl Membership {
         Some(next)
     }
 
-    /// The same without one of its nodes.
+    /// Returns the membership without `node`.
     #[must_use]
     pub(crate) fn without(&self, node: NodeId) -> Self {
         let nodes = self.nodes.iter().filter(|member| member.id != node).cloned().collect();
         Self { changes: self.changes + 1, nodes, ..self.clone() }
     }
 
-    /// Whether `next` is one step further, and nobody is lost by it. No step gives or takes more than one vote, so that any majority before it and any
-    /// behind it have a node in common (Ongaro, *Consensus: Bridging Theory and Practice*, 4.1).
+    /// Returns whether `next` is one valid resize step away, as opposed to a replacement.
+    ///
+    /// No step adds or removes more than one voter, so every old quorum intersects every new quorum (Ongaro,
+    /// *Consensus: Bridging Theory and Practice*, section 4.1). The origin's promotion of its learners is the exception
+    /// (ADR 0018).
     #[must_use]
     pub(crate) fn leads_to(&self, next: &Self) -> bool {
         let gone = self.nodes.iter().find(|node| next.member(node.id.into()).is_none());
@@ -206,7 +214,7 @@ impl Membership {
         steps.into_iter().flatten().any(|step| step == *next)
     }
 
-    /// The same once everybody has a vote; `None` when that is so.
+    /// Returns the membership in which the origin has promoted all other nodes, or `None` if it is not the only voter.
     #[must_use]
     pub(crate) fn grown(&self) -> Option<Self> {
         let origin = self.origin.filter(|origin| origin.is_alone)?;
@@ -214,7 +222,7 @@ impl Membership {
         Some(Self { changes: self.changes + 1, origin, ..self.clone() })
     }
 
-    /// The node that is lost when `next` follows this; `None` when it does not follow.
+    /// Returns the node that `next` replaces, or `None` if `next` is not a replacement step from this membership.
     #[must_use]
     pub(crate) fn lost_by(&self, next: &Self) -> Option<NodeId> {
         let mut changed = self.nodes.iter().zip(&next.nodes).filter(|(old, new)| old.id != new.id);
@@ -234,75 +242,81 @@ impl Membership {
         Configuration { number: self.changes, members: self.ids().collect(), learners: self.learners().collect() }
     }
 
-    /// All of them, in order.
+    /// Returns the IDs of all members, in order.
     pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.nodes.iter().map(|node| node.id.into())
     }
 
-    /// A node; `None` when it is none of them.
+    /// Returns the member with this ID, if there is one.
     #[must_use]
     pub(crate) fn member(&self, id: ReplicaId) -> Option<&Member> {
         self.nodes.iter().find(|node| node.id.0 == id.0)
     }
 }
 
-/// Something that a data directory says of its node by a file: it is there before it has to be so, and goes when it is over.
+/// An empty file in the data directory that records a condition of the node.
+///
+/// The file is created before the condition takes effect, and removed once the condition is over.
 #[derive(Debug, Clone)]
 pub(crate) struct Mark {
     path: PathBuf,
 }
 
 impl Mark {
-    /// The node has taken the place of another, and has no say until all of its groups have what the other may have promised.
+    /// Returns the marker of a node that replaces another. The node does not vote until all its groups have every entry
+    /// that the lost node may have acknowledged.
     #[must_use]
     pub(crate) fn newcomer(data: &Path) -> Self {
         Self { path: data.join("newcomer") }
     }
 
-    /// A part of the node's log is damaged, or its directory an old copy, and it has no say until it has again what it has forgotten.
+    /// Returns the marker of a node with a corrupt log or a stale data directory. The node does not vote until it has
+    /// recovered the entries that it lost.
     #[must_use]
     pub(crate) fn damaged(data: &Path) -> Self {
         Self { path: data.join("damaged") }
     }
 
-    /// The node was alone, and the others have no vote of their own yet: it has to be able to lead whatever happens.
+    /// Returns the marker of an origin whose peers are not voters yet. The origin must remain electable at all times.
     #[must_use]
     pub(crate) fn first(data: &Path) -> Self {
         Self { path: data.join("first") }
     }
 
-    /// Records of the node are in a tier: one that is nobody's is not theirs.
+    /// Returns the marker of a node that has records in a tier. An unowned bucket therefore cannot be its tier.
     #[must_use]
     pub(crate) fn tiered(data: &Path) -> Self {
         Self { path: data.join("tier-used") }
     }
 
-    /// Whether it is so.
+    /// Returns whether the marker exists.
     #[must_use]
     pub(crate) fn is_there(&self) -> bool {
         self.path.exists()
     }
 
-    /// It is so from now on.
+    /// Creates the marker durably.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the file cannot be written.
     pub(crate) fn begin(&self) -> io::Result<()> {
         let (folder, name) = (self.path.parent(), self.path.file_name().and_then(|name| name.to_str()));
-        whole_file::put(folder.expect("it is in a data directory"), name.expect("it has a name"), "")
+        whole_file::put(folder.expect("a marker is in a data directory"), name.expect("a marker has a file name"), "")
     }
 
-    /// It is over.
+    /// Removes the marker.
     ///
     /// # Errors
-    /// When the system refuses.
+    ///
+    /// If the file cannot be removed.
     pub(crate) fn end(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }
 }
 
 const FILE: &str = "cluster.toml";
-/// What the last line begins with.
+/// The prefix of the file's last line.
 const CHECKSUM: &str = "# crc32c ";
 
 #[cfg(test)]
@@ -324,7 +338,7 @@ mod tests {
         assert_eq!(membership.member(ReplicaId(u64::MAX)), membership.nodes.last());
         let next = membership.with(NodeId(u64::MAX), member(7, 3));
         assert_eq!((next.nodes.len(), membership.lost_by(&next)), (2, Some(NodeId(u64::MAX))));
-        assert_eq!(membership.lost_by(&next.with(NodeId(7), member(8, 4))), None, "two steps are none");
+        assert_eq!(membership.lost_by(&next.with(NodeId(7), member(8, 4))), None, "two steps at once are not valid");
         assert_eq!(membership.lost_by(&membership), None);
         let origin = Some(Origin { node: NodeId(u64::MAX), groups_count: 8, is_alone: true });
         let alone = Membership { origin, ..membership.clone() };
@@ -338,7 +352,7 @@ mod tests {
         let path = dir.path().join(FILE);
         let text = fs::read_to_string(&path).expect("there");
         fs::write(&path, text.replace("127.0.0.1:2", "127.0.0.1:3")).expect("written");
-        assert!(Membership::load(dir.path()).expect_err("damaged").contains("another node"));
+        assert!(Membership::load(dir.path()).expect_err("corrupt").contains("another node"));
     }
 
     #[test]
@@ -349,12 +363,12 @@ mod tests {
         let nodes = (1..=3).map(member).collect();
         let three = Membership { cluster: ClusterId(1), is_encrypted: true, changes: 0, origin: None, nodes };
         let learning = three.with_learners(&[member(4), member(5)]);
-        assert!(three.leads_to(&learning), "learners come together, since nobody counts them");
+        assert!(three.leads_to(&learning), "learners can be added together, because they do not count towards a quorum");
         assert_eq!(learning.learners().collect::<Vec<_>>(), [ReplicaId(4), ReplicaId(5)]);
         learning.record(dir.path()).expect("recorded");
         assert_eq!(Membership::load(dir.path()), Ok(Some(learning.clone())));
-        let four = learning.with_vote().expect("two learn");
-        let five = four.with_vote().expect("one learns");
+        let four = learning.with_vote().expect("there are two learners");
+        let five = four.with_vote().expect("there is one learner");
         assert!(learning.leads_to(&four) && four.leads_to(&five) && !learning.leads_to(&five));
         assert_eq!((five.learners().count(), five.with_vote()), (0, None));
         let without_one = five.without(NodeId(1));

@@ -1,4 +1,4 @@
-//! What waits to be written to one connection.
+//! The send queue of a peer connection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,15 +12,15 @@ use tokio::sync::Notify;
 use super::compression::{Packer, PeerCompression};
 use super::traffic::Sent;
 
-/// Messages in the order in which they leave.
+/// Queued messages for one peer, in sending order.
 pub(crate) struct Outbox {
     compression: PeerCompression,
     sent: Arc<Sent>,
     parcels: RefCell<VecDeque<Parcel>>,
     bytes: Cell<usize>,
-    /// Whether there is a connection.
+    /// True while the connection is open.
     is_up: Cell<bool>,
-    /// Shards of each storage class that the other end has, when it has said so.
+    /// The peer's number of shards per storage class, once its handshake has reported it.
     pub(crate) class_shards: Cell<Option<u8>>,
     /// Protocol version of the latest connection; 0 before the first.
     pub(crate) protocol: Cell<u16>,
@@ -29,7 +29,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// One without a connection.
+    /// Creates a disconnected outbox.
     #[must_use]
     pub(super) fn new(compression: PeerCompression, sent: Arc<Sent>) -> Self {
         let (parcels, came, left) = (RefCell::default(), Notify::new(), Notify::new());
@@ -46,31 +46,33 @@ impl Outbox {
         }
     }
 
-    /// Whether this is the group of a class that the other end does not have: it would end the connection on hearing of it.
+    /// Returns whether `group` belongs to a storage-class shard that the peer does not have.
+    ///
+    /// The peer would close the connection on receiving a message for such a group.
     pub(crate) fn lacks(&self, group: GroupId) -> bool {
         group.class_shard().zip(self.class_shards.get()).is_some_and(|(number, count)| number >= count)
     }
 
-    /// From now on there is a connection, or none: what waited for it is dropped.
+    /// Records that the connection has opened or closed, and drops all queued messages.
     pub(crate) fn connected(&self, is_up: bool) {
         self.is_up.set(is_up);
         self.parcels.borrow_mut().clear();
         self.bytes.set(0);
     }
 
-    /// Whether there is a connection.
+    /// Returns whether the connection is open.
     #[must_use]
     pub(crate) const fn is_up(&self) -> bool {
         self.is_up.get()
     }
 
-    /// Whether it takes a message: there is a connection, and it keeps up.
+    /// Returns whether the connection is open and the queue is below its limit.
     #[must_use]
     pub(crate) fn is_open(&self) -> bool {
         self.is_up.get() && self.bytes.get() < BYTES_MAX
     }
 
-    /// Adds a message. One that finds no connection is lost.
+    /// Queues a message. Drops it if the connection is closed.
     pub(crate) fn post(&self, parcel: Parcel) {
         if self.is_up.get() {
             self.bytes.set(self.bytes.get() + parcel.bytes());
@@ -79,14 +81,14 @@ impl Outbox {
         }
     }
 
-    /// Waits until it has room.
+    /// Waits until the queue is below its limit or the connection is closed.
     pub(crate) async fn room(&self) {
         while self.is_up.get() && !self.is_open() {
             self.left.notified().await;
         }
     }
 
-    /// Writes whatever comes, until the connection breaks; with `terse` where the other end knows that.
+    /// Writes queued messages until the connection fails. Pass a `delta` encoder if the peer supports delta encoding.
     pub(crate) async fn write_to(
         &self,
         connection: impl AsyncWrite + Unpin,
@@ -112,7 +114,7 @@ impl Outbox {
     }
 }
 
-/// Messages that are smaller leave together.
+/// Size of the write buffer, which coalesces small messages.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Beyond it the other end does not keep up.
+/// Queue size in bytes at which backpressure begins.
 const BYTES_MAX: usize = 32 << 20;

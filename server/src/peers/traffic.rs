@@ -1,4 +1,4 @@
-//! How much this node has sent to each of the others, for `/metrics`. Each front counts for itself.
+//! Metrics of the traffic that this node sends to each peer. Each worker has its own counters.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,36 +9,36 @@ use replication::ReplicaId;
 use super::membership::NodeId;
 use crate::metrics::Counter;
 
-/// What one front has sent, by node.
+/// One worker's traffic counters, by peer.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic(BTreeMap<ReplicaId, Arc<Sent>>);
 
-/// Bytes of messages to one node.
+/// Counters of the messages sent to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Sent {
-    /// How many they were.
+    /// Number of messages.
     pub(super) count: Counter,
-    /// As they went.
+    /// Bytes after compression and delta encoding.
     pub(super) bytes: Counter,
-    /// As they were before they were made smaller.
+    /// Bytes before compression and delta encoding.
     pub(super) plain_bytes: Counter,
 }
 
 impl Traffic {
-    /// To these nodes, and nothing yet.
+    /// Creates zeroed counters for these peers.
     #[must_use]
     pub(crate) fn to(nodes: impl Iterator<Item = ReplicaId>) -> Self {
         Self(nodes.map(|node| (node, Arc::default())).collect())
     }
 
-    /// Where what goes to a node is counted.
+    /// Returns the counters for a peer.
     #[must_use]
     pub(super) fn of(&self, node: ReplicaId) -> Arc<Sent> {
         self.0.get(&node).cloned().unwrap_or_default()
     }
 }
 
-/// Adds what all fronts have sent to the page of `/metrics`. A node without others has nothing to say.
+/// Appends the totals of all workers to a Prometheus page. Appends nothing on a standalone node.
 pub(crate) fn render(page: &mut String, fronts: &[Arc<Traffic>]) {
     let Some(first) = fronts.first() else { return };
     for (name, help, get) in ROWS {
@@ -53,11 +53,11 @@ pub(crate) fn render(page: &mut String, fronts: &[Arc<Traffic>]) {
 type Row = (&'static str, &'static str, fn(&Sent) -> &Counter);
 
 const ROWS: [Row; 3] = [
-    ("millrace_peer_sent_messages_total", "Messages to another node.", |sent| &sent.count),
-    ("millrace_peer_sent_bytes_total", "Bytes of messages to another node, as they went.", |sent| &sent.bytes),
+    ("millrace_peer_sent_messages_total", "Messages sent to the peer.", |sent| &sent.count),
+    ("millrace_peer_sent_bytes_total", "Size of the messages sent to the peer, after compression and delta encoding, in bytes.", |sent| &sent.bytes),
     (
         "millrace_peer_plain_bytes_total",
-        "Bytes of the same messages before they were made terse, or compressed.",
+        "Size of the messages sent to the peer, before compression and delta encoding, in bytes.",
         |sent| &sent.plain_bytes,
     ),
 ];

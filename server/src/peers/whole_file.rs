@@ -1,14 +1,17 @@
-//! Small files of a data directory that are there whole, or not at all.
+//! Atomic replacement of small files in the data directory.
 
 use std::fs::{File, OpenOptions, rename};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Puts a file in the place of the one before. It is durable, by its name as well, when this returns; only this user may read it.
+/// Atomically creates or replaces a file that only its owner can read.
+///
+/// When this returns, both the contents and the directory entry are durable.
 ///
 /// # Errors
-/// When the system refuses.
+///
+/// If writing, syncing or renaming fails.
 pub(crate) fn put(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let tmp = dir.join(format!("{name}.tmp"));
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&tmp)?;

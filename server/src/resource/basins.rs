@@ -1,4 +1,4 @@
-//! Basins: list, create, ensure, reconfigure, delete.
+//! Basin operations: list, create, ensure, reconfigure and delete.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::router::{Router, not_deleting};
 use crate::store::{By, unexpected};
 
 impl Caller<'_> {
-    /// A page of those in scope; whether there are more.
+    /// Returns a page of the basins in scope, and true if there are more.
     pub(crate) fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
-        let of = |name: &str| NamePrefix::of_basin(name).expect("a scope has names of basins");
+        let of = |name: &str| NamePrefix::of_basin(name).expect("a scope contains valid basin names");
         let page = match self.access {
             Access::Open => Shown::Page(page),
             Access::Token(token) => narrow(token.scope.basins.as_ref(), page, of),
@@ -29,16 +29,16 @@ impl Caller<'_> {
             Shown::Nothing => (vec![], false),
             Shown::Page(page) => basins.list(&page.prefix, &page.start_after, page.limit),
             Shown::One(name) => {
-                let name = BasinName::try_from(name.as_str()).expect("a scope has names of basins");
+                let name = BasinName::try_from(name.as_str()).expect("a scope contains valid basin names");
                 (basins.get(&name).into_iter().collect(), false)
             }
         }
     }
 
-    /// Creates a basin that is named in a body. The same `token` with the same configuration creates it once.
+    /// Creates the basin named in a request body. Idempotent for the same `token` and configuration.
     ///
     /// # Errors
-    /// As the spec says; so do all others here.
+    /// This and the following methods return the errors that the S2 API defines.
     pub(crate) async fn create_basin(
         &self,
         wanted: CreateBasin,
@@ -50,7 +50,7 @@ impl Caller<'_> {
         self.ask_basin(Op::CreateBasin { basin: wanted.basin, config: wanted.config, request_key }).await
     }
 
-    /// Creates a basin, or gives it this configuration.
+    /// Creates a basin, or replaces its configuration.
     pub(crate) async fn ensure_basin(
         &self,
         basin: BasinName,
@@ -64,7 +64,7 @@ impl Caller<'_> {
         Ok(ensured)
     }
 
-    /// A basin's configuration.
+    /// Returns a basin's configuration.
     pub(crate) fn basin_config(&self, basin: &BasinName) -> Result<BasinConfig, ApiError> {
         let basin = self.back.router.basin_named(basin)?;
         not_deleting(&basin)?;
@@ -82,17 +82,17 @@ impl Caller<'_> {
         Ok(basin)
     }
 
-    /// Begins a basin's deletion.
+    /// Starts deleting a basin.
     pub(crate) async fn delete_basin(&self, basin: BasinName) -> Result<(), ApiError> {
         self.store().ask(self.back.router.metadata(), Op::DeleteBasin { basin }).await?;
         Ok(self.back.tell_all_nodes().await?)
     }
 
-    /// Refuses another location than the one that there is.
+    /// Rejects any location other than the server's.
     pub(crate) fn check_location(&self, wanted: Option<&str>) -> Result<(), ApiError> {
         match wanted {
             Some(wanted) if *wanted != *self.back.location => {
-                let why = format!("location `{wanted}` is not served here: `{}` is", self.back.location);
+                let why = format!("location `{wanted}` is not available; this server's location is `{}`", self.back.location);
                 Err(ApiError::new(Code::Invalid, why))
             }
             Some(_) | None => Ok(()),
@@ -104,10 +104,10 @@ impl Caller<'_> {
     }
 }
 
-/// Makes a basin, or gives one that exists this configuration.
+/// Creates a basin, or replaces the configuration of an existing one.
 ///
 /// # Errors
-/// What the shard says.
+/// Returns the shard's failure.
 pub(crate) async fn ensure_basin(
     store: By<'_>,
     router: &Router,
@@ -117,10 +117,10 @@ pub(crate) async fn ensure_basin(
     Ok(provisioned(store.ask(router.metadata(), Op::EnsureBasin { basin, config }).await?))
 }
 
-/// Makes a basin that makes its streams when they are appended to, unless there is one of the name by now.
+/// Creates a basin with `create_stream_on_append`, unless it already exists.
 ///
 /// # Errors
-/// What the shard says.
+/// Returns the shard's failure.
 pub(crate) async fn create_first_basin(store: By<'_>, router: &Router, basin: BasinName) -> Result<(), Failure> {
     let config = BasinConfig { create_stream_on_append: true, ..BasinConfig::default() };
     match store.ask(router.metadata(), Op::CreateBasin { basin, config, request_key: None }).await {

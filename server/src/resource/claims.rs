@@ -1,4 +1,5 @@
-//! Claims of names (`model::claim`) among the streams of a basin: listings show the streams that they stand for, and those without one are let go of.
+//! Stream name claims (`model::claim`) in listings. A listing resolves each claim to its stream in a storage class, and
+//! a background task releases the claims that have no stream.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,18 +11,19 @@ use super::{Back, join_all};
 use crate::access::Access;
 use crate::store::{By, unexpected};
 
-/// A page of a basin's streams, in order.
+/// A page of a basin's streams, in name order.
 #[derive(Debug, Default)]
 pub(super) struct Page {
     pub(super) streams: Vec<StreamInfo>,
-    /// Claims on it for which there is no stream.
+    /// Claims in this page that have no stream.
     pub(super) vacant: Vec<StreamName>,
-    /// Where the next one begins, if there is more.
+    /// The cursor for the next page, if there is one.
     pub(super) next: Option<NamePrefix>,
 }
 
 impl Back {
-    /// At most `limit` names, as this node knows them. Asks every shard for its part, and classes for what they have claimed of that.
+    /// Lists at most `limit` names from this node's replicas. Queries every shard, and then the storage classes for the
+    /// claimed names.
     pub(super) async fn page(
         &self,
         store: By<'_>,
@@ -33,7 +35,7 @@ impl Back {
             Box::pin(store.ask(shard, Op::ListStreams { basin_id: basin.id, prefix, start_after, limit }))
         };
         let (mut rows, mut has_more) = (Vec::new(), false);
-        // They are all sent before the first is awaited.
+        // All requests are in flight concurrently.
         for reply in join_all(self.router.shards().map(part).collect()).await {
             let reply = reply?;
             let Reply::Streams(part, more) = reply else { unexpected("a listing", &reply) };
@@ -47,7 +49,7 @@ impl Back {
         let mut page = Page { next: rows.last().filter(|_| has_more).map(behind), ..Page::default() };
         let mut claimed = self.claimed(store, basin, &rows).await;
         for row in rows {
-            // Of a class that does not answer, the claim is the best that there is.
+            // If a storage class does not respond, list the claim itself.
             match row.claimed_by.and_then(|group| claimed.get_mut(&group)).map(|streams| streams.remove(&row.name)) {
                 None => page.streams.push(row),
                 Some(Some(stream)) => page.streams.push(stream),
@@ -57,7 +59,7 @@ impl Back {
         Ok(page)
     }
 
-    /// The streams that claims stand for, of each class that answers.
+    /// Returns the streams behind the claims in `rows`, for each storage class that responds.
     async fn claimed(
         &self,
         store: By<'_>,
@@ -80,8 +82,10 @@ impl Back {
         join_all(names.into_iter().map(ask).collect()).await.into_iter().flatten().collect()
     }
 
-    /// Lets go of claims without a stream, now and then, where `owns_class` says so: nobody else does when a stream is deleted for being empty, and
-    /// its name is never asked for again.
+    /// Periodically releases claims without a stream, while `owns_class` returns true. Never returns.
+    ///
+    /// Without this scan, a claim would remain forever if its stream is deleted on empty and the name is never
+    /// requested again.
     pub(crate) async fn sweep_claims(&self, owns_class: impl Fn() -> bool) {
         let mut took = Duration::ZERO;
         loop {
@@ -93,7 +97,7 @@ impl Back {
                 (basins, has_more) = self.router.basins().list(&NamePrefix::empty(), &after, PAGE_NAMES);
                 for basin in basins {
                     if let Err(failure) = self.sweep_basin(&basin).await {
-                        tracing::debug!("claims of names cannot be looked through, will try again: {failure}");
+                        tracing::debug!(error = %failure, "cannot scan for orphaned stream name claims; will retry");
                     }
                     after = NamePrefix::of_basin(basin.name.as_str()).expect("a name is a prefix");
                 }
@@ -107,7 +111,7 @@ impl Back {
         let mut next = Some(NamePrefix::empty());
         while let Some(after) = next {
             let page = self.page(store, basin, (&NamePrefix::empty(), &after, PAGE_NAMES)).await?;
-            // Whoever asks for such a stream does what is to be done.
+            // Any request for such a stream releases its claim as a side effect.
             let ask = |name: &StreamName| {
                 let (shard, target) = self.router.target(basin, name.clone());
                 Box::pin(store.ask(shard, Op::GetStreamConfig { target }))
@@ -122,11 +126,12 @@ impl Back {
     }
 }
 
-/// So long a listing waits for a class.
+/// Time that a listing waits for a storage class.
 const CLASS_TIME_MAX: Duration = Duration::from_secs(2);
-/// Between two sweeps, and ten times what the last one took: that is some minutes for ten million streams.
+/// Base pause between scans. Ten times the duration of the last scan is added, which amounts to minutes for ten million
+/// streams.
 const SWEEP_PAUSE: Duration = Duration::from_secs(15);
 const PAGE_NAMES: usize = 500;
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
-/// At a time.
+/// Maximum number of claims that are released concurrently.
 const RELEASES_MAX: usize = 64;

@@ -1,5 +1,7 @@
-//! Leases on streams: one holder at a time, with a fencing token of its own (docs/leases.md). Nothing of this is in the S2
-//! API. To acquire, renew or release is to fence: it takes the operation `fence` of an access token.
+//! Stream leases: one holder at a time, each with its own fencing token (docs/guides/leases.md).
+//!
+//! Leases are an extension to the S2 API. Acquiring, renewing and releasing a lease require the `fence` operation of an
+//! access token.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,20 +19,20 @@ use crate::phase::Phase;
 use crate::router::not_deleting;
 use crate::store::unexpected;
 
-/// Requests of one front that wait for a lease; one more is told that the server is busy.
+/// Maximum requests per worker that wait for a lease. Further requests get a 429.
 const WAITS_MAX: usize = 1024;
-/// How often a lease that is waited for is looked at: somebody may release it early.
+/// Interval at which a waiting request retries, because the holder may release the lease early.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
-/// Longest wait for a lease.
+/// Maximum wait for a lease, in milliseconds.
 const WAIT_MS_MAX: u64 = 60_000;
-/// Random bytes of a token; its text has two characters for each, within the 36 of a fencing token.
+/// Random bytes in a lease token. The hex encoding fits the 36-byte limit of a fencing token.
 const TOKEN_BYTES: usize = 16;
 
-/// How many requests of a front wait for a lease.
+/// Counts the requests of a worker that wait for a lease.
 #[derive(Debug, Default)]
 pub(crate) struct Waits(Rc<Cell<usize>>);
 
-/// One of them, until it is dropped.
+/// Counts one waiting request until dropped.
 struct Waiting(Rc<Cell<usize>>);
 
 impl Waits {
@@ -49,41 +51,41 @@ impl Drop for Waiting {
     }
 }
 
-/// What came of a request for a lease.
+/// The result of a lease request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// It is given, with this token; nobody else is told.
+    /// The lease was granted. Only the new holder receives the token.
     Acquired(LeaseInfo, FencingToken),
-    /// It holds for longer.
+    /// The lease was renewed.
     Renewed(LeaseInfo),
-    /// It is given back.
+    /// The lease was released.
     Released,
-    /// Who has it.
+    /// The active lease, if any.
     Seen(Option<LeaseInfo>),
-    /// Somebody else has it.
+    /// Another client holds the lease.
     Held(LeaseInfo),
-    /// The token is of no lease that is in force.
+    /// The token does not belong to an active lease.
     Lost,
 }
 
-/// A request for a lease, whatever it came in.
+/// A validated, protocol-independent lease request.
 #[derive(Debug)]
 pub(crate) enum Wanted {
-    /// To have it, after waiting this long at most.
+    /// Acquire the lease, waiting at most this long.
     Acquire(LeaseHolder, LeaseDuration, Duration),
-    /// To have it for longer.
+    /// Renew the lease, optionally with a new duration.
     Renew(FencingToken, Option<LeaseDuration>),
-    /// To give it back.
+    /// Release the lease.
     Release(FencingToken),
-    /// To know who has it.
+    /// Return the active lease.
     Inspect,
 }
 
 impl Wanted {
-    /// To have it.
+    /// Validates an acquire request.
     ///
     /// # Errors
-    /// 422 `invalid`; so do the others here.
+    /// This and the following constructors return 422 `invalid`.
     pub(crate) fn acquire(holder: &str, duration_ms: u64, wait_ms: u64) -> Result<Self, ApiError> {
         let holder = LeaseHolder::try_from(holder).map_err(invalid)?;
         let duration = LeaseDuration::try_from(duration_ms).map_err(invalid)?;
@@ -93,33 +95,33 @@ impl Wanted {
         Ok(Self::Acquire(holder, duration, Duration::from_millis(wait_ms)))
     }
 
-    /// To have it for longer.
+    /// Validates a renew request.
     pub(crate) fn renew(token: &str, duration_ms: Option<u64>) -> Result<Self, ApiError> {
         let duration = duration_ms.map(LeaseDuration::try_from).transpose().map_err(invalid)?;
         Ok(Self::Renew(checked_token(token)?, duration))
     }
 
-    /// To give it back.
+    /// Validates a release request.
     pub(crate) fn release(token: &str) -> Result<Self, ApiError> {
         checked_token(token).map(Self::Release)
     }
 }
 
-/// What a client is told whose stream is somebody else's.
+/// Returns the error message for a lease that another client holds.
 pub(crate) fn held_message(stream: &StreamName, lease: &LeaseInfo) -> String {
     let LeaseInfo { holder, expires_in_ms, .. } = lease;
     format!("the lease of stream `{stream}` is held by `{}` for another {expires_in_ms} ms", holder.as_str())
 }
 
-/// What a client is told whose token is of no use.
+/// Returns the error message for a token that belongs to no active lease.
 pub(crate) fn lost_message(stream: &StreamName) -> String {
-    format!("the token is of no lease of stream `{stream}` that is in force: acquire it again")
+    format!("the token does not belong to an active lease of stream `{stream}`; acquire the lease again")
 }
 
-/// Does what is wanted.
+/// Executes a lease request.
 ///
 /// # Errors
-/// 404 `stream_not_found`, 409 when the stream or its basin is being deleted, 429, and those of any append.
+/// 404 `stream_not_found`, 409 if the stream or its basin is being deleted, 429, and the errors of an append.
 pub(crate) async fn ask(
     caller: Caller<'_>,
     basin: &BasinInfo,
@@ -140,7 +142,7 @@ pub(crate) async fn ask(
         Wanted::Release(token) => (once(caller, shard, &target, LeaseRequest::Release { token }).await?, None),
         Wanted::Inspect => {
             let reply = once(caller, shard, &target, LeaseRequest::Inspect).await?;
-            let Reply::Lease(lease) = reply else { unexpected("a look at a lease", &reply) };
+            let Reply::Lease(lease) = reply else { unexpected("a lease inspection", &reply) };
             return Ok(Outcome::Seen(lease));
         }
     };
@@ -150,7 +152,7 @@ pub(crate) async fn ask(
         (Reply::LeaseHeld(lease), _) => Outcome::Held(lease),
         (Reply::LeaseLost, _) => Outcome::Lost,
         (Reply::Done, _) => Outcome::Released,
-        (reply, _) => unexpected("a request for a lease", &reply),
+        (reply, _) => unexpected("a lease request", &reply),
     })
 }
 
@@ -158,7 +160,7 @@ async fn once(caller: Caller<'_>, shard: ShardId, target: &Target, request: Leas
     caller.store().ask(shard, Op::Lease { target: target.clone(), request }).await
 }
 
-/// Tries until it is given, or the wait is over. Who waits is not in order: whoever looks first gets it.
+/// Retries until the lease is granted or the wait expires. Waiters are not queued: the first to retry gets the lease.
 async fn acquire(
     caller: Caller<'_>,
     shard: ShardId,
@@ -182,22 +184,22 @@ async fn acquire(
             waiting = Some(caller.back.lease_waits.enter()?);
         }
         let pause = Duration::from_millis(lease.expires_in_ms.max(1)).min(LOOK_PERIOD).min(left);
-        // Told at once when the server begins to stop.
+        // Wake up immediately if the server starts draining.
         let _ = caller.back.ending.before(Phase::Draining, tokio::time::sleep(pause)).await;
     }
 }
 
-/// A token that nobody can guess and that was never used.
+/// Generates a unique, unguessable token.
 fn new_token() -> Result<FencingToken, ApiError> {
     let mut raw = [0; TOKEN_BYTES];
     SystemRandom::new()
         .fill(&mut raw)
-        .map_err(|_| ApiError::new(Code::Other, "the system gives no random bytes to make a token of"))?;
+        .map_err(|_| ApiError::new(Code::Other, "cannot generate a lease token: the system random number generator failed"))?;
     let text: String = raw.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(FencingToken::try_from(&*text).expect("32 characters"))
 }
 
-/// The empty token is no lease's: it says that nobody is fenced.
+/// Parses a lease token. Rejects the empty token, which means that a stream is not fenced.
 fn checked_token(text: &str) -> Result<FencingToken, ApiError> {
     match FencingToken::try_from(text) {
         Ok(token) if !text.is_empty() => Ok(token),
@@ -210,5 +212,5 @@ fn invalid(why: impl std::fmt::Display) -> ApiError {
     ApiError::new(Code::Invalid, why.to_string())
 }
 
-/// What a client is told to wait when too many wait.
+/// Retry delay that is sent to a client when too many requests are waiting.
 const RETRY_AFTER_MS: u32 = 500;

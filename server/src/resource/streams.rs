@@ -1,4 +1,4 @@
-//! Streams: list, create, ensure, reconfigure, delete.
+//! Stream operations: list, create, ensure, reconfigure, delete and check tail.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::router::{Router, not_deleting, stream_spec};
 use crate::store::{By, unexpected};
 
 impl Caller<'_> {
-    /// A page of those in scope, by the names that the caller knows; whether there are more.
+    /// Returns a page of the streams in scope, without the token's prefix, and true if there are more.
     ///
     /// # Errors
-    /// As the spec says; so do all others here.
+    /// This and the following methods return the errors that the S2 API defines.
     pub(crate) async fn list_streams(
         &self,
         basin: &BasinInfo,
@@ -35,7 +35,7 @@ impl Caller<'_> {
         };
         self.back.catch_up(self.back.router.data_groups()).await?;
         let (mut streams, mut next) = (Vec::new(), Some(start_after));
-        // Claims without a stream leave room for more.
+        // Claims without a stream can leave a page short, so continue until it is full.
         while let Some(after) = next.take_if(|_| streams.len() < limit) {
             let page = self.back.page(self.store(), basin, (&prefix, &after, limit)).await?;
             streams.extend(page.streams);
@@ -44,14 +44,14 @@ impl Caller<'_> {
         let mut has_more = next.is_some() || streams.len() > limit;
         streams.truncate(limit);
         if let Some(only) = only {
-            // Of names that begin so, the name itself comes first.
+            // The exact name sorts first among the names with that prefix.
             streams.retain(|stream| stream.name.as_str() == only.as_str());
             has_more = false;
         }
         Ok((streams.into_iter().filter_map(|stream| self.listed_stream(stream)).collect(), has_more))
     }
 
-    /// Creates a stream that is named in a body. The same `token` with the same configuration creates it once.
+    /// Creates the stream named in a request body. Idempotent for the same `token` and configuration.
     pub(crate) async fn create_stream(
         &self,
         basin: &BasinInfo,
@@ -67,7 +67,7 @@ impl Caller<'_> {
         self.provisioned(self.store().ask(shard, Op::CreateStream { target, spec, request_key }).await?)
     }
 
-    /// Creates a stream, or gives it this configuration.
+    /// Creates a stream, or replaces its configuration.
     pub(crate) async fn ensure_stream(
         &self,
         basin: &BasinInfo,
@@ -75,10 +75,10 @@ impl Caller<'_> {
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         not_deleting(basin)?;
         let (stream, provision) = ensure_stream(self.store(), &self.back.router, basin, name, &config).await?;
-        Ok((self.listed_stream(stream).expect("the caller named it"), provision))
+        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
     }
 
-    /// A stream's configuration.
+    /// Returns a stream's configuration.
     pub(crate) async fn stream_config(
         &self,
         basin: &BasinInfo,
@@ -88,7 +88,7 @@ impl Caller<'_> {
         config(self.store().ask(shard, Op::GetStreamConfig { target }).await?)
     }
 
-    /// Changes a stream's configuration; what is reset becomes what is the basin's default now.
+    /// Changes a stream's configuration. Reset fields get the basin's current defaults.
     pub(crate) async fn reconfigure_stream(
         &self,
         basin: &BasinInfo,
@@ -100,14 +100,14 @@ impl Caller<'_> {
         config(self.store().ask(shard, Op::ReconfigureStream { target, change, defaults }).await?)
     }
 
-    /// Begins a stream's deletion.
+    /// Starts deleting a stream.
     pub(crate) async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
         let (shard, target) = self.back.router.target(basin, name);
         self.store().ask(shard, Op::DeleteStream { target }).await?;
         Ok(())
     }
 
-    /// A stream's tail.
+    /// Returns a stream's tail.
     pub(crate) async fn check_tail(&self, basin: &BasinInfo, name: StreamName) -> Result<Position, ApiError> {
         not_deleting(basin)?;
         let create = basin.config.create_stream_on_read.then(|| stream_spec(basin, &StreamConfig::default()));
@@ -117,16 +117,16 @@ impl Caller<'_> {
         Ok(tail)
     }
 
-    /// The page as whole names, within the scope.
+    /// Adds the token's prefix to a list query and restricts it to the token's scope.
     fn streams_page(&self, page: ListQuery) -> Result<Shown, ApiError> {
         let Access::Token(token) = &self.access else { return Ok(Shown::Page(page)) };
         let of = |name: &str| NamePrefix::of_stream(name);
         let whole = |name: &NamePrefix| {
             of(&format!("{}{name}", token.stream_prefix())).map_err(|e| ApiError::new(Code::BadQuery, e.0))
         };
-        // The stream whose name is the prefix alone has no name for this caller: a page begins behind it.
+        // A stream whose name equals the prefix has no name for this client, so the page starts after it.
         let page = ListQuery { prefix: whole(&page.prefix)?, start_after: whole(&page.start_after)?, ..page };
-        Ok(narrow(token.scope.streams.as_ref(), page, |name| of(name).expect("a scope has names of streams")))
+        Ok(narrow(token.scope.streams.as_ref(), page, |name| of(name).expect("a scope contains valid stream names")))
     }
 
     fn listed_stream(&self, stream: StreamInfo) -> Option<json::StreamInfo> {
@@ -136,7 +136,7 @@ impl Caller<'_> {
 
     fn provisioned(&self, reply: Reply) -> Result<(json::StreamInfo, Provision), ApiError> {
         let Reply::Stream(stream, provision) = reply else { unexpected("a stream request", &reply) };
-        Ok((self.listed_stream(stream).expect("the caller named it"), provision))
+        Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
     }
 }
 
@@ -145,10 +145,10 @@ fn config(reply: Reply) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
     Ok(config)
 }
 
-/// Makes a stream of a basin that is not being deleted, or gives one that exists this configuration.
+/// Creates a stream, or replaces the configuration of an existing one. The basin must not be being deleted.
 ///
 /// # Errors
-/// What the shard says.
+/// Returns the shard's failure.
 pub(crate) async fn ensure_stream(
     store: By<'_>,
     router: &Router,

@@ -1,4 +1,4 @@
-//! Access tokens: issue, list, revoke (s2-wire.md 1.13).
+//! Access token operations: issue, list and revoke.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::access::secret::Secret;
 use crate::clock::now_ms;
 
 impl Caller<'_> {
-    /// A page of those in the scope of the token that asks; whether there are more.
+    /// Returns a page of the tokens in the scope of the client's token, and true if there are more.
     pub(crate) fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
         let is_shown = |token: &AccessToken| match self.access {
             Access::Open => true,
@@ -25,10 +25,10 @@ impl Caller<'_> {
         self.back.gate.tokens().list(&page.prefix, &page.start_after, page.limit, is_shown)
     }
 
-    /// Issues a token and returns its secret, which nobody can tell again.
+    /// Issues a token and returns its secret, which cannot be retrieved again.
     ///
     /// # Errors
-    /// As the spec says.
+    /// The errors that the S2 API defines.
     pub(crate) async fn issue_token(&self, wanted: IssueAccessToken) -> Result<Secret, ApiError> {
         let now_ms = now_ms();
         wanted.scope.check(wanted.auto_prefix_streams).map_err(refusal)?;
@@ -44,7 +44,7 @@ impl Caller<'_> {
             }
         };
         if wanted.id.as_str() == ROOT_ID {
-            // The server's own, even while there is none.
+            // The ID is reserved, even if there is no root token.
             return Err(Rejected::TokenExists(wanted.id).into());
         }
         let secret = Secret::new().map_err(|why| ApiError::new(Code::Other, why))?;
@@ -52,7 +52,7 @@ impl Caller<'_> {
             id: wanted.id,
             secret: secret.hash(),
             expires_at_ms,
-            // Absent in the request means that the issuer's milliseconds are enough.
+            // If the request has no expiry, the issuer's expiry in milliseconds is precise enough.
             expires_sub_ns: wanted.expires_sub_ns,
             auto_prefix_streams: wanted.auto_prefix_streams,
             scope: wanted.scope,
@@ -67,10 +67,10 @@ impl Caller<'_> {
         Ok(secret)
     }
 
-    /// Ends a token.
+    /// Revokes a token.
     ///
     /// # Errors
-    /// As the spec says.
+    /// The errors that the S2 API defines.
     pub(crate) async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
         self.access.permit(Operation::RevokeAccessToken, On { token: Some(&id), ..On::default() })?;
         let last_administrator = self.back.gate.last_administrator();
@@ -79,11 +79,11 @@ impl Caller<'_> {
     }
 }
 
-/// Absent means as long as the issuer.
+/// Returns the expiry of a new token, which defaults to the issuer's and must not exceed it.
 fn expiry_within(wanted_ms: Option<u64>, issuer_ms: Option<u64>) -> Result<Option<u64>, ApiError> {
     match (wanted_ms, issuer_ms) {
         (Some(wanted), Some(issuer)) if wanted > issuer => {
-            let why = "expires_at lies beyond the expiry of the access token that issues it";
+            let why = "expires_at must not be later than the expiry of the issuing access token";
             Err(ApiError::new(Code::PermissionDenied, why))
         }
         (Some(wanted), _) => Ok(Some(wanted)),

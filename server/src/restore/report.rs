@@ -41,7 +41,8 @@ pub(super) fn print_streams(streams: &[RestoredStream], names_streams: bool) {
     if absent > 0 {
         let of = streams.iter().filter(|stream| stream.absent > 0).count();
         println!(
-            "{} has nothing there, of up to {}: they had expired, or had not reached the tier",
+            "no records were restored for {}, which had up to {}: the records had expired or had not reached \
+             the tier",
             count(of as u64, "stream"),
             count(absent, "record")
         );
@@ -50,21 +51,21 @@ pub(super) fn print_streams(streams: &[RestoredStream], names_streams: bool) {
     if !damaged.is_empty() {
         let lost: u64 = damaged.iter().map(|stream| stream.lost).sum();
         println!(
-            "{} of {} are LOST with objects that are missing or damaged: reading them fails",
+            "LOST: {} in {}, because objects are missing or corrupt. Reads of those records will fail",
             count(lost, "record"),
             count(damaged.len() as u64, "stream")
         );
     }
     for stream in damaged.iter().filter(|_| names_streams) {
-        println!("  {} lacks {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
+        println!("  {} is missing {} before {}", stream.name, count(stream.lost, "record"), stream.tail.seq_num);
     }
     for stream in short.iter().filter(|_| names_streams) {
-        println!("  {} ends at {} and had come to {}", stream.name, stream.tail.seq_num, stream.was);
+        println!("  {} ends at {}, but its tail had reached {}", stream.name, stream.tail.seq_num, stream.was);
     }
     let unfinished: Vec<_> = streams.iter().filter_map(|stream| Some((stream, stream.abandoned_end?))).collect();
     if !unfinished.is_empty() {
         println!(
-            "an unfinished upload ends {}: later records in the tier follow a gap and are not restored",
+            "{} ended at an unfinished upload: later records in the tier follow a gap and are not restored",
             count(unfinished.len() as u64, "stream")
         );
     }

@@ -1,62 +1,64 @@
-//! The settings file: read at the start, and again on SIGHUP.
+//! The settings file, which is read at start-up and again on SIGHUP.
 
 use std::path::{Path, PathBuf};
 
 use super::{File, LOG_DEFAULT};
 
-/// Reads one.
+/// Reads and parses a settings file.
 ///
 /// # Errors
-/// When it cannot be read, or has a key or value that is not known: then with the line. The text is for the operator.
+///
+/// A message for the operator, if the file cannot be read or has an invalid key or value. It includes the line number.
 pub(super) fn read_file(path: &Path) -> Result<File, String> {
     let text =
-        std::fs::read_to_string(path).map_err(|e| format!("cannot read the settings in {}: {e}", path.display()))?;
-    toml::from_str(&text).map_err(|e| format!("the settings in {} are not valid: {}", path.display(), said(&e, &text)))
+        std::fs::read_to_string(path).map_err(|e| format!("cannot read the settings file {}: {e}", path.display()))?;
+    toml::from_str(&text).map_err(|e| format!("invalid settings file {}: {}", path.display(), said(&e, &text)))
 }
 
-/// What is wrong with the settings, and in which line. toml's own text shows that line, and a secret may be in it.
+/// Describes a parse error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
 fn said(error: &toml::de::Error, text: &str) -> String {
     let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return error.message().to_owned() };
     let index = before.matches('\n').count();
     let key = text.lines().nth(index).and_then(|line| line.split('=').next()).unwrap_or_default();
     let is_secret = key.trim().trim_matches(['"', '\'']) == "root-token";
-    let why = if is_secret { "`root-token` is there once, and is text in quotes" } else { error.message() };
+    let why = if is_secret { "`root-token` must appear only once, as a string in quotes" } else { error.message() };
     format!("line {}: {why}", index + 1)
 }
 
-/// The settings file as it was read.
+/// The settings file as it was read at start-up.
 #[derive(Debug, Clone)]
 pub(crate) struct SettingsFile {
     pub(super) path: PathBuf,
-    /// Each key, and its value where it has one.
+    /// Every key, with its value in TOML syntax if the file sets it.
     pub(super) texts: Vec<(&'static str, Option<String>)>,
-    /// Neither a flag nor a variable says what is logged.
+    /// True if neither a flag nor an environment variable overrides the file's log filter.
     pub(super) is_log_ours: bool,
 }
 
-/// What the settings file says now.
+/// The result of reloading the settings file.
 pub(crate) struct ReadAgain {
-    /// What shall be logged, if that is for the file to say.
+    /// The new log filter, unless a flag or an environment variable overrides it.
     pub(crate) log: Option<String>,
-    /// Other keys whose value is not as it was.
+    /// The other keys whose values have changed since start-up.
     pub(crate) changed: Vec<&'static str>,
 }
 
 impl SettingsFile {
-    /// Whether it has this key.
+    /// Returns whether the file sets this key.
     pub(super) fn has(&self, name: &str) -> bool {
         self.texts.iter().any(|(key, value)| *key == name && value.is_some())
     }
 
-    /// Where it is.
+    /// Returns the path of the file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Reads it once more.
+    /// Reads the file again, and compares it with its contents at start-up.
     ///
     /// # Errors
-    /// When it cannot be read or is not valid. The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be read or is invalid.
     pub(crate) fn read_again(&self) -> Result<ReadAgain, String> {
         let file = read_file(&self.path)?;
         let pairs = self.texts.iter().zip(file.texts());

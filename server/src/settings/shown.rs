@@ -1,4 +1,4 @@
-//! Values as `--print-config` shows them, each with its source, in lines that make a settings file.
+//! The output of `--print-config`: every setting with its source, in a form that is itself a valid settings file.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,17 +12,17 @@ use crate::log::LogFormat;
 use crate::peers::compression::PeerCompression;
 use crate::size::ByteSize;
 
-/// One line of `--print-config`.
+/// A setting with its value and source. Displays as one line of `--print-config`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Shown {
+pub(crate) struct ResolvedSetting {
     pub(super) name: &'static str,
     pub(super) value: String,
     pub(super) source: Source,
-    /// Where the server itself decides.
-    pub(super) in_force: Option<String>,
+    /// The effective value, for a setting that the server may choose itself.
+    pub(super) effective: Option<String>,
 }
 
-/// Where a value came from.
+/// The source of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Flag(&'static str),
@@ -32,7 +32,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Neither a flag nor a variable.
+    /// Returns true unless the value comes from a flag or an environment variable.
     pub(super) const fn is_file_or_default(self) -> bool {
         match self {
             Self::File | Self::Default => true,
@@ -52,32 +52,32 @@ impl fmt::Display for Source {
     }
 }
 
-impl fmt::Display for Shown {
+impl fmt::Display for ResolvedSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, value, source, in_force } = self;
+        let Self { name, value, source, effective } = self;
         let comment = if value == UNSET { "# " } else { "" };
         write!(f, "{comment}{name} = {value:<24} # {source}")?;
-        match in_force {
-            Some(value) => write!(f, "; in force: {value}"),
+        match effective {
+            Some(value) => write!(f, "; effective: {value}"),
             None => Ok(()),
         }
     }
 }
 
-/// How a value is written in a settings file, so that the output of `--print-config` is one.
-pub(super) trait ToStringShown {
-    fn to_string_shown(&self) -> String;
+/// Formats a value in TOML syntax, so that the output of `--print-config` is a valid settings file.
+pub(super) trait ToToml {
+    fn to_toml(&self) -> String;
 }
 
-macro_rules! shown_bare {
-    ($($type:ty)+) => { $(impl ToStringShown for $type { fn to_string_shown(&self) -> String { self.to_string() } })+ };
+macro_rules! to_toml_bare {
+    ($($type:ty)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { self.to_string() } })+ };
 }
-macro_rules! shown_quoted {
-    ($($type:ty => $text:expr;)+) => { $(impl ToStringShown for $type { fn to_string_shown(&self) -> String { let text: fn(&$type) -> String = $text; format!("{:?}", text(self)) } })+ };
+macro_rules! to_toml_quoted {
+    ($($type:ty => $text:expr;)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { let text: fn(&$type) -> String = $text; format!("{:?}", text(self)) } })+ };
 }
 
-shown_bare!(u8 u16 u64 usize bool);
-shown_quoted! {
+to_toml_bare!(u8 u16 u64 usize bool);
+to_toml_quoted! {
     String => |s| s.clone();
     ListenAddress => |a| a.to_string();
     ByteSize => |b| b.to_string();
@@ -92,24 +92,24 @@ shown_quoted! {
     PeerCompression => |c| format!("{c:?}").to_lowercase();
 }
 
-/// Not as it is, and so not to be read back: the output may go anywhere.
-impl ToStringShown for RootToken {
-    fn to_string_shown(&self) -> String {
+/// Redacts the token, because the output may end up anywhere. This line therefore cannot be read back.
+impl ToToml for RootToken {
+    fn to_toml(&self) -> String {
         if self.is_some() { "\"***\"".to_owned() } else { UNSET.to_owned() }
     }
 }
 
-impl ToStringShown for PeerListen {
-    fn to_string_shown(&self) -> String {
+impl ToToml for PeerListen {
+    fn to_toml(&self) -> String {
         self.0.as_ref().map_or_else(|| UNSET.to_owned(), |address| format!("{:?}", address.to_string()))
     }
 }
 
-impl ToStringShown for RootTokenFile {
-    fn to_string_shown(&self) -> String {
+impl ToToml for RootTokenFile {
+    fn to_toml(&self) -> String {
         self.get().map_or_else(|| UNSET.to_owned(), |file| format!("{:?}", file.display().to_string()))
     }
 }
 
-/// How a value is shown that is not the same as an empty one. Its line is a comment in a settings file.
+/// Displayed for an unset value, which differs from an empty one. Its line is commented out.
 pub(super) const UNSET: &str = "(none)";

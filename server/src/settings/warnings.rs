@@ -1,11 +1,11 @@
-//! What is no reason to refuse a start, and yet not what anybody wants: variables that nobody reads, and secrets that others
-//! can read.
+//! Warnings about likely mistakes that do not prevent a start: unknown environment variables, and secret files that
+//! other users can access.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// A warning for each variable that looks like one of ours and is none of `known`.
+/// Returns a warning for each `MILLRACE_` variable that is not in `known`, with a suggestion if it looks like a typo.
 pub(super) fn unknown_variables(
     variables: impl Iterator<Item = (OsString, OsString)>,
     known: &[&'static str],
@@ -18,35 +18,35 @@ pub(super) fn unknown_variables(
         }
         let nearest = known.iter().map(|known| (distance(name, known), known)).min();
         let hint = match nearest.filter(|(distance, known)| *distance <= distance_max(name, known)) {
-            Some((_, known)) => format!(": is {known} meant?"),
-            None => "; `millrace serve --help` names those that are".to_owned(),
+            Some((_, known)) => format!(": did you mean {known}?"),
+            None => "; see `millrace serve --help` for the valid names".to_owned(),
         };
-        warnings.push(format!("the variable {name} is no setting, and nobody reads it{hint}"));
+        warnings.push(format!("unknown environment variable {name} is ignored{hint}"));
     }
     warnings.sort();
     warnings
 }
 
-/// Kubernetes tells every container about every service; one with our name gives such variables.
+/// Recognizes the variables that Kubernetes injects into every container for a service named `millrace`.
 fn is_of_kubernetes(name: &str, value: &OsStr) -> bool {
     let is_address = value.to_str().is_some_and(|value| value.starts_with("tcp://") || value.starts_with("udp://"));
     name.starts_with("MILLRACE_SERVICE_")
         || (name.starts_with("MILLRACE_PORT") && (is_address || name.contains("_TCP_")))
 }
 
-/// A warning when others than its owner may read a file with a secret.
+/// Returns a warning if users other than the owner can access a file that holds a secret.
 pub(super) fn readable_by_others(what: &str, path: &Path) -> Option<String> {
-    // A file that is not there is somebody else's matter.
+    // A missing file is reported elsewhere.
     let mode = std::fs::metadata(path).ok()?.mode() & 0o7777;
     (mode & 0o077 != 0).then(|| {
         let path = path.display();
         format!(
-            "{what} {path} holds a secret, and others than its owner may use it (mode {mode:04o}): chmod 600 {path}"
+            "{what} {path} holds a secret, but other users can access it (mode {mode:04o}). Run: chmod 600 {path}"
         )
     })
 }
 
-/// How many characters must be put in, left out or exchanged to make one of the other.
+/// Returns the Levenshtein distance between two names.
 fn distance(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (i, a) in one.bytes().enumerate() {
@@ -60,16 +60,17 @@ fn distance(one: &str, other: &str) -> usize {
     row[other.len()]
 }
 
-/// A name that is further away is not what was meant: of three characters all may be exchanged to make any other word.
+/// Returns the largest edit distance that counts as a typo. It grows with the length, because three edits turn any
+/// three-letter word into any other.
 fn distance_max(one: &str, other: &str) -> usize {
     (one.len().max(other.len()) - PREFIX.len()) / CHARACTERS_PER_SLIP
 }
 
-/// What the names of our variables begin with.
+/// The prefix of Millrace's environment variables.
 const PREFIX: &str = "MILLRACE_";
-/// Whoever writes so many characters makes one mistake in them.
+/// One typo is tolerated for this many characters.
 const CHARACTERS_PER_SLIP: usize = 4;
-/// Read by the tests and the build of this project.
+/// Variables that the project's tests and build read.
 const OF_OTHERS: [&str; 4] = ["MILLRACE_BIN", "MILLRACE_COMMIT", "MILLRACE_FAULTS", "MILLRACE_FAULTS_BIN"];
 
 #[cfg(test)]
@@ -91,9 +92,9 @@ mod tests {
         let warnings = unknown_variables(variables.into_iter(), &["MILLRACE_LISTEN", "MILLRACE_LOG"]);
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            warnings[0].contains("MILLRACE_LISEN is no setting") && warnings[0].contains("is MILLRACE_LISTEN meant?")
+            warnings[0].contains("variable MILLRACE_LISEN is ignored") && warnings[0].contains("did you mean MILLRACE_LISTEN?")
         );
-        assert!(warnings[1].contains("MILLRACE_SOMETHING_ELSE") && !warnings[1].contains("meant"));
+        assert!(warnings[1].contains("MILLRACE_SOMETHING_ELSE") && !warnings[1].contains("did you mean"));
     }
 
     #[test]
@@ -109,12 +110,12 @@ mod tests {
             ("MILLRACE_DRVER", "MILLRACE_DRIVER"),
             ("MILLRACE_LOGFORMATS", "MILLRACE_LOG_FORMAT"),
         ] {
-            let warning = warning(name).expect("nobody reads it");
-            assert!(warning.ends_with(&format!(": is {meant} meant?")), "{warning}");
+            let warning = warning(name).expect("an unknown variable");
+            assert!(warning.ends_with(&format!(": did you mean {meant}?")), "{warning}");
         }
         for name in ["MILLRACE_BAG", "MILLRACE_", "MILLRACE_DIR", "MILLRACE_URL", "MILLRACE_FLY_KEY"] {
-            let warning = warning(name).expect("nobody reads it");
-            assert!(!warning.contains("meant"), "{warning}");
+            let warning = warning(name).expect("an unknown variable");
+            assert!(!warning.contains("did you mean"), "{warning}");
         }
         for name in OF_OTHERS {
             assert_eq!(warning(name), None);

@@ -1,4 +1,4 @@
-//! Values as flags and variables have them. Whoever refuses one says what is allowed.
+//! Parsing of setting values from flags and environment variables. Every error states which values are allowed.
 
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -16,38 +16,39 @@ use crate::peers::compression::PeerCompression;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::size::ByteSize;
 
-/// A value that can be read from a flag or a variable.
-pub(super) trait Written: Sized {
-    /// Whether it must never be shown.
+/// A setting value that can be parsed from a flag or an environment variable.
+pub(super) trait ParseSetting: Sized {
+    /// True if the value must never appear in a message.
     const IS_SECRET: bool = false;
 
-    /// Reads it.
+    /// Parses the value.
     ///
     /// # Errors
-    /// What it must be: goes on after "the setting is `x`".
-    fn read(written: &OsStr) -> Result<Self, String>;
+    ///
+    /// A description of the allowed values, which the caller appends to the setting's name and value.
+    fn read(raw: &OsStr) -> Result<Self, String>;
 
-    /// The few that there are, for the help.
+    /// Returns the possible values of an enumeration, for the help text.
     fn choices() -> Vec<String> {
         Vec::new()
     }
 }
 
-impl Written for PathBuf {
-    fn read(written: &OsStr) -> Result<Self, String> {
-        Ok(written.into())
+impl ParseSetting for PathBuf {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        Ok(raw.into())
     }
 }
 
-impl Written for String {
-    fn read(written: &OsStr) -> Result<Self, String> {
-        Ok(text(written)?.to_owned())
+impl ParseSetting for String {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        Ok(text(raw)?.to_owned())
     }
 }
 
-impl Written for bool {
-    fn read(written: &OsStr) -> Result<Self, String> {
-        let text = text(written)?.trim().to_ascii_lowercase();
+impl ParseSetting for bool {
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        let text = text(raw)?.trim().to_ascii_lowercase();
         match text.as_str() {
             "true" | "yes" | "on" | "1" => Ok(true),
             "false" | "no" | "off" | "0" => Ok(false),
@@ -57,9 +58,9 @@ impl Written for bool {
 }
 
 macro_rules! whole_numbers {
-    ($($type:ty)+) => { $(impl Written for $type {
-        fn read(written: &OsStr) -> Result<Self, String> {
-            let text = text(written)?.trim();
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            let text = text(raw)?.trim();
             text.parse().map_err(|_| format!("it must be a whole number from 0 to {}", Self::MAX))
         }
     })+ };
@@ -67,9 +68,9 @@ macro_rules! whole_numbers {
 whole_numbers!(u8 u16 u64 usize);
 
 macro_rules! choices {
-    ($($type:ty)+) => { $(impl Written for $type {
-        fn read(written: &OsStr) -> Result<Self, String> {
-            let text = text(written)?.trim();
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            let text = text(raw)?.trim();
             ValueEnum::from_str(text, true).map_err(|_| format!("it must be one of {}", Self::choices().join(", ")))
         }
 
@@ -81,20 +82,20 @@ macro_rules! choices {
 }
 choices!(DriverChoice StorageClass TierCompression AuthChoice LogFormat PeerCompression);
 
-macro_rules! with_words_of_their_own {
-    ($($type:ty)+) => { $(impl Written for $type {
-        fn read(written: &OsStr) -> Result<Self, String> {
-            parse(text(written)?)
+macro_rules! parse_with_from_str {
+    ($($type:ty)+) => { $(impl ParseSetting for $type {
+        fn read(raw: &OsStr) -> Result<Self, String> {
+            parse(text(raw)?)
         }
     })+ };
 }
-with_words_of_their_own!(ListenAddress PeerListen ByteSize NameLimits Origins RootTokenFile);
+parse_with_from_str!(ListenAddress PeerListen ByteSize NameLimits Origins RootTokenFile);
 
-impl Written for RootToken {
+impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;
 
-    fn read(written: &OsStr) -> Result<Self, String> {
-        parse(text(written)?)
+    fn read(raw: &OsStr) -> Result<Self, String> {
+        parse(text(raw)?)
     }
 }
 
@@ -102,6 +103,6 @@ fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|why: T::Err| why.to_string())
 }
 
-fn text(written: &OsStr) -> Result<&str, String> {
-    written.to_str().ok_or_else(|| "it must be text in UTF-8".to_owned())
+fn text(raw: &OsStr) -> Result<&str, String> {
+    raw.to_str().ok_or_else(|| "it must be text in UTF-8".to_owned())
 }

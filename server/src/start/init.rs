@@ -1,8 +1,8 @@
-//! The init file: basins and streams that shall be there before anybody is answered. It is S2's resource spec, the file
-//! that the S2 CLI's `apply` takes.
+//! The init file: basins and streams that must exist before the server handles requests.
 //!
-//! Promises: each start asks for every basin and stream of the file as a PUT would, so a start that finds all of them as
-//! they shall be changes nothing, and what the file does not name is left alone. A start that cannot make one is refused.
+//! The format is S2's resource spec, which the S2 CLI's `apply` command also takes. Every start applies each basin and
+//! stream as a PUT request would. Applying the file is therefore idempotent, and resources that it does not list are
+//! left alone. If a resource cannot be created, the start fails.
 
 use std::fmt;
 use std::io::Read;
@@ -20,14 +20,14 @@ use crate::resource::streams::ensure_stream;
 use crate::router::Router;
 use crate::store::By;
 
-/// A file that was read and found to be good.
+/// A parsed and validated init file.
 #[derive(Debug)]
 pub(crate) struct InitFile {
     path: PathBuf,
     resources: Resources,
 }
 
-/// What a start made of its init file.
+/// The numbers of resources that applying an init file created, updated and left unchanged.
 #[derive(Debug)]
 pub(crate) struct Applied {
     path: PathBuf,
@@ -39,7 +39,7 @@ pub(crate) struct Applied {
 impl fmt::Display for Applied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { path, created, updated, unchanged } = self;
-        write!(f, "init file {}: {created} made, {updated} changed, {unchanged} as they were", path.display())
+        write!(f, "init file {}: {created} created, {updated} updated, {unchanged} unchanged", path.display())
     }
 }
 
@@ -54,10 +54,11 @@ impl Applied {
 }
 
 impl InitFile {
-    /// Reads the file; none when the path is empty.
+    /// Reads and validates the file. Returns `None` if the path is empty.
     ///
     /// # Errors
-    /// When it cannot be read or is no resource spec. The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be read or is not a valid resource spec.
     pub(crate) fn load(path: &Path) -> Result<Option<Self>, String> {
         if path.as_os_str().is_empty() {
             return Ok(None);
@@ -74,23 +75,24 @@ impl InitFile {
         Ok(Some(Self { path: path.to_owned(), resources }))
     }
 
-    /// Makes everything as the file says, in its order, basins before their streams.
+    /// Creates or reconfigures the resources in file order, each basin before its streams.
     ///
     /// # Errors
-    /// What could not be made, and why. The text is for the operator.
+    ///
+    /// A message for the operator that names the resource that failed, and the reason.
     pub(crate) async fn apply(self, store: By<'_>, router: &Router) -> Result<Applied, String> {
         let Self { path, resources } = self;
         let mut applied = Applied { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
             if let Err((what, why)) = apply_basin(store, router, basin, &mut applied).await {
-                return Err(format!("cannot make {what} of the init file {}: {why}", applied.path.display()));
+                return Err(format!("cannot create or update {what} from the init file {}: {why}", applied.path.display()));
             }
         }
         Ok(applied)
     }
 }
 
-/// What could not be made, and why.
+/// A description of the resource that could not be applied, and the failure.
 type Refused = (String, Failure);
 
 async fn apply_basin(
@@ -125,8 +127,11 @@ async fn apply_stream(
     }
 }
 
-/// Asks, and asks again while what has the name is on its way out: a deletion of the last run may still go on. And for as long as
-/// nobody leads: nodes of a cluster that all begin wait for each other.
+/// Runs `request`, and retries it in two cases.
+///
+/// - A resource of that name is still being deleted, possibly since the previous run. These retries time out.
+/// - The group has no leader. These retries never time out, because the nodes of a starting cluster wait for each
+///   other.
 async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
     let until = Instant::now() + DELETION_TIME_MAX;
     loop {
@@ -137,7 +142,7 @@ async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T,
                 sleep(DELETION_LOOK).await;
             }
             Err(Failure::Unavailable(Unavailable::NotLeading | Unavailable::Unheard | Unavailable::Draining)) => {
-                tracing::info!("the init file waits for a majority of the cluster");
+                tracing::info!("waiting for a quorum to apply the init file");
                 sleep(DELETION_LOOK).await;
             }
             answered => return answered,
@@ -145,11 +150,11 @@ async fn once_deleted<T>(ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T,
     }
 }
 
-/// Largest init file; more is refused.
+/// Maximum size of an init file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// Streams that are asked for at once; the others come after them.
+/// Maximum number of streams that are applied concurrently.
 const STREAMS_AT_ONCE_MAX: usize = 64;
-/// What is being deleted gets this long to be gone; then the start is refused.
+/// Time to wait for a pending deletion before the start fails.
 const DELETION_TIME_MAX: Duration = Duration::from_secs(10);
-/// How often it is looked at.
+/// Interval between retries.
 const DELETION_LOOK: Duration = Duration::from_millis(50);

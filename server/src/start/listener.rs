@@ -2,7 +2,7 @@
 //!
 //! Startup can take arbitrarily long: a node may recover a large log, or wait for its cluster. Liveness probes and
 //! Prometheus need a response meanwhile. This server accepts on duplicates of the workers' listening sockets, so the
-//! port never closes during the handover.
+//! port never closes when the workers take over.
 //!
 //! An API request is held briefly, then rejected with `server_draining`. S2 clients know that this code means "nothing
 //! was done, reconnect and retry", so a short restart costs them one attempt.

@@ -1,5 +1,7 @@
-//! Nobody is let in before the tokens of the log are known, there is one to manage them, and all that the init file names is
-//! there: front 0 sees to that, the others and the main thread wait for it.
+//! The start-up barrier.
+//!
+//! No client is accepted until the stored access tokens are loaded, a root token exists if one is needed, and the init
+//! file is applied. Worker 0 performs these tasks, and the other workers and the main thread wait for it.
 
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -15,38 +17,38 @@ use crate::access::{Access, Gate};
 use crate::router::Router;
 use crate::store::Store;
 
-/// What was made before anybody is let in.
+/// The results of the start-up tasks.
 #[derive(Default)]
 pub(crate) struct Made {
-    /// What became of the root token of the log.
+    /// The action taken on the stored root token.
     pub(crate) root: LogRoot,
-    /// What came of the init file.
+    /// The result of applying the init file, if there is one.
     pub(crate) applied: Option<Applied>,
 }
 
-/// What the main thread is told: what was made, or why the server cannot start.
+/// The message to the main thread: the results of the start-up tasks, or the reason why the server cannot start.
 pub(crate) type Prepared = Result<Made, String>;
 
-/// A front's part in it.
+/// One worker's side of the start-up barrier.
 pub(crate) enum Ready {
-    /// Prepares.
+    /// Worker 0, which runs the start-up tasks.
     First(watch::Sender<bool>, mpsc::Sender<Prepared>, ToMake, StartupListener),
-    /// Waits.
+    /// Any other worker, which waits for worker 0.
     Other(watch::Receiver<bool>),
 }
 
-/// What the first front makes.
+/// The inputs of the start-up tasks.
 pub(crate) struct ToMake {
-    /// Basins and streams.
+    /// The basins and streams to create.
     pub(crate) init: Option<InitFile>,
-    /// Where a root token goes, should it take one.
+    /// The destination for a root token, if one is generated.
     pub(crate) root_out: RootOut,
-    /// Where one of an earlier start may be.
+    /// The file in which an earlier start may have left a root token.
     pub(crate) root_leftover: PathBuf,
 }
 
 impl Ready {
-    /// The parts of so many fronts, and the end that the main thread listens to.
+    /// Creates the barrier for `count` workers, and the channel on which the main thread receives the result.
     #[must_use]
     pub(crate) fn of_fronts(
         count: usize,
@@ -59,7 +61,7 @@ impl Ready {
         (std::iter::once(Self::First(ready, prepared, to_make, startup)).chain(others).collect(), told)
     }
 
-    /// Whether it is the first front's.
+    /// Returns whether this barrier belongs to worker 0.
     #[must_use]
     pub(crate) const fn is_first(&self) -> bool {
         match self {
@@ -68,7 +70,7 @@ impl Ready {
         }
     }
 
-    /// Returns when connections may be accepted; false when the process ends instead.
+    /// Waits until connections may be accepted. Returns false if the start-up failed and the process is exiting.
     pub(crate) async fn pass(self, store: &Store, gate: &Gate, router: &Router) -> bool {
         match self {
             Self::First(ready, prepared, to_make, startup) => {
@@ -78,7 +80,7 @@ impl Ready {
                 if is_ready {
                     ready.send_replace(true);
                 }
-                // The main thread listens until it has heard this, or ends the process.
+                // The send fails only if the main thread is already shutting down.
                 let _ = prepared.send(result);
                 is_ready
             }
@@ -87,13 +89,13 @@ impl Ready {
     }
 }
 
-/// Waits for what the first front has made; none when the process is asked to end before.
+/// Waits for the result of the start-up tasks. Returns `None` if a shutdown is requested first.
 pub(crate) fn made_unless(asked: &mpsc::Receiver<()>, prepared: &mpsc::Receiver<Prepared>) -> Option<Prepared> {
     loop {
         match prepared.recv_timeout(SIGNAL_LOOK) {
             Ok(prepared) => return Some(prepared),
             Err(mpsc::RecvTimeoutError::Disconnected) => {
-                return Some(Err("front 0 ended before it was ready".to_owned()));
+                return Some(Err("worker 0 exited before start-up was complete".to_owned()));
             }
             Err(mpsc::RecvTimeoutError::Timeout) if asked.try_recv().is_ok() => return None,
             Err(mpsc::RecvTimeoutError::Timeout) => {}
@@ -102,7 +104,7 @@ pub(crate) fn made_unless(asked: &mpsc::Receiver<()>, prepared: &mpsc::Receiver<
 }
 
 async fn prepare(store: &Store, gate: &Gate, router: &Router, to_make: ToMake) -> Prepared {
-    // First of all: its answer says that all of the log was shown.
+    // The root token comes first, because its first reply guarantees that the log's contents have been published.
     let store = store.by(&Access::OURS);
     let root = root::prepare(store, router, gate, &to_make.root_out).await?;
     root::remove_dead(gate, &root, &to_make.root_leftover);
@@ -113,5 +115,5 @@ async fn prepare(store: &Store, gate: &Gate, router: &Router, to_make: ToMake) -
     Ok(Made { root, applied })
 }
 
-/// A start that takes no longer comes to its end whatever is asked meanwhile.
+/// Interval between checks for a shutdown request. A start-up that is faster than this always completes.
 const SIGNAL_LOOK: Duration = Duration::from_secs(2);

@@ -1,4 +1,5 @@
-//! The root token: from the settings, or made at the first start that requires tokens, and shown once.
+//! The root token: either configured in the settings, or generated and shown once at the first start that requires
+//! tokens.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::clock::now_ms;
 use crate::router::Router;
 use crate::store::By;
 
-/// A token that may do everything and never expires.
+/// Returns a token that has every permission and never expires.
 #[must_use]
 pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken {
     AccessToken {
@@ -27,37 +28,41 @@ pub(crate) fn root_token(secret: SecretHash, created_at_ms: u64) -> AccessToken 
     }
 }
 
-/// The root token of the settings.
+/// Returns the root token for a secret from the settings.
 #[must_use]
 pub(crate) fn of_settings(secret: &str) -> AccessToken {
     root_token(secret::hash(secret.as_bytes()), 0)
 }
 
-/// What a start made of the root token of the log.
+/// The action that start-up took on the root token that is stored in the log.
 #[derive(Default)]
 pub(crate) enum LogRoot {
-    /// Nothing: it is there, or nobody needs one.
+    /// No action: a root token exists, or none is needed.
     #[default]
     AsItWas,
-    /// There was none; here it is.
+    /// There was no root token, so one was generated.
     Made(Kept),
-    /// The settings have another, so it was revoked: whoever lost it, or found it, has no use for it any more.
+    /// The stored token was revoked, because the settings specify a different one. A lost or leaked token is now
+    /// useless.
     Revoked,
-    /// The settings have another, but the log does not take the revocation now. It is not accepted anyway, for as long as
-    /// the settings have a root token.
+    /// The settings specify a different token, but the revocation could not be written. The stored token is still
+    /// rejected for as long as the settings specify a root token.
     NotRevoked(Failure),
 }
 
-/// Waits until shard 0 shows what it has, then makes a root token where tokens are required and there is none that may do
-/// everything; or revokes the one that was made once, where the settings have another.
+/// Waits until shard 0 has published its state, and then reconciles the root token.
+///
+/// Generates a root token if tokens are required and no administrator token exists. Revokes a previously generated
+/// token if the settings specify a different one.
 ///
 /// # Errors
-/// When the token cannot be made durable. The text is for the operator.
+///
+/// A message for the operator, if a new token cannot be stored durably.
 pub(crate) async fn prepare(store: By<'_>, router: &Router, gate: &Gate, out: &RootOut) -> Result<LogRoot, String> {
-    // Any answer of the shard comes after all basins and tokens of its log were shown.
+    // The shard replies only after it has published all basins and tokens in its log.
     let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
     let begun = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
-    store.ask(router.metadata(), begun).await.map_err(|e| format!("shard 0 does not answer: {e}"))?;
+    store.ask(router.metadata(), begun).await.map_err(|e| format!("cannot load the access tokens from shard 0: {e}"))?;
     let now_ms = now_ms();
     if let Some(root) = gate.root() {
         return Ok(revoke(store, router, gate, root).await);
@@ -68,7 +73,7 @@ pub(crate) async fn prepare(store: By<'_>, router: &Router, gate: &Gate, out: &R
     }
     let secret = Secret::new().map_err(ToOwned::to_owned)?;
     let token = Arc::new(root_token(secret.hash(), now_ms));
-    // First where it can be found, then in force: the other way round a crash would leave a token that nobody has.
+    // Save the secret before activating the token. In the other order, a crash could leave a token with a lost secret.
     let kept = out.keep(secret)?;
     match store.ask(router.metadata(), Op::IssueToken { token, issuer: None }).await {
         Ok(_) => Ok(LogRoot::Made(kept)),
@@ -79,31 +84,31 @@ pub(crate) async fn prepare(store: By<'_>, router: &Router, gate: &Gate, out: &R
     }
 }
 
-/// Removes the file of a root token that an earlier start made and that is none any more.
+/// Removes the file of a previously generated root token that is no longer valid.
 pub(crate) fn remove_dead(gate: &Gate, root: &LogRoot, file: &Path) {
     match root {
         LogRoot::AsItWas | LogRoot::Made(_) | LogRoot::Revoked => {
             root_out::remove_dead(file, |secret| gate.find(secret).is_some());
         }
-        // It counts again when the settings have none.
+        // Keep the file, because the token becomes valid again if the settings stop specifying one.
         LogRoot::NotRevoked(_) => {}
     }
 }
 
 async fn revoke(store: By<'_>, router: &Router, gate: &Gate, root: &AccessToken) -> LogRoot {
     match gate.tokens().named(&root.id) {
-        // The same secret is not lost.
+        // If the settings have the same secret, the stored token stays valid.
         Some(made) if made.secret != root.secret => {}
         Some(_) | None => return LogRoot::AsItWas,
     }
     let op = Op::RevokeToken { id: root.id.clone(), last_administrator: LastAdministrator::MayGo };
     match store.ask(router.metadata(), op).await {
         Ok(_) => {
-            tracing::warn!("the root token of the log was revoked: the settings have another");
+            tracing::warn!("revoked the generated root token, because the settings specify another");
             LogRoot::Revoked
         }
         Err(failure) => {
-            tracing::error!("the root token of the log could not be revoked, and is only not accepted: {failure}");
+            tracing::error!(error = %failure, "failed to revoke the generated root token; it is rejected while the settings specify another");
             LogRoot::NotRevoked(failure)
         }
     }

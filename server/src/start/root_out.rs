@@ -1,5 +1,7 @@
-//! Where a root token that the server has made goes: to the terminal that it is started on, or into a file that only its
-//! user may read. Standard output that is no terminal ends up in journals and logs of containers, which many may read.
+//! The destination of a generated root token: the terminal, or a file that only the server's user can read.
+//!
+//! By default the token is not printed if stdout is not a terminal, because such output ends up in journals and
+//! container logs, which many people can read.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -11,32 +13,32 @@ use model::SecretHash;
 use crate::access::secret::{self, Secret};
 use crate::settings::Settings;
 
-/// The file in the data directory.
+/// The name of the default file in the data directory.
 const FILE: &str = "root-token";
-/// Stands for stdout in the setting.
+/// The value of `--root-token-out` that selects stdout.
 const STDOUT: &str = "-";
 
-/// Where to.
+/// The destination of a generated root token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RootOut {
-    /// The banner.
+    /// The start-up banner on stdout.
     Banner,
-    /// The data directory. What is there is of a token that is none any more.
+    /// The default file in the data directory. An existing file holds an obsolete token, and is replaced.
     DataDirectory(PathBuf),
-    /// A file that must not be there yet.
+    /// A file that must not exist yet.
     File(PathBuf),
 }
 
-/// A root token where it can be found.
+/// A generated root token that the operator can retrieve.
 pub(crate) enum Kept {
-    /// The banner shows it.
+    /// The banner prints the secret.
     Shown(Secret),
-    /// It is in this file.
+    /// The secret is in this file.
     In(PathBuf),
 }
 
 impl RootOut {
-    /// What the settings ask for.
+    /// Returns the destination that the settings select.
     #[must_use]
     pub(crate) fn of(settings: &Settings) -> Self {
         let asked = &settings.root_token_out;
@@ -51,33 +53,35 @@ impl RootOut {
         }
     }
 
-    /// Refuses what could not be written, before anything is made.
+    /// Checks that the destination's directory exists, before anything is created.
     ///
     /// # Errors
-    /// The text is for the operator.
+    ///
+    /// A message for the operator, if it does not.
     pub(crate) fn check(&self) -> Result<(), String> {
         match self {
             Self::Banner | Self::DataDirectory(_) => Ok(()),
             Self::File(path) if path.parent().is_some_and(Path::is_dir) => Ok(()),
-            Self::File(path) => Err(format!("root-token-out is {}, whose directory is not there", path.display())),
+            Self::File(path) => Err(format!("root-token-out is {}, but its parent directory does not exist", path.display())),
         }
     }
 
-    /// Where a token that an earlier start made may still be: in the data directory.
+    /// Returns the file in the data directory where an earlier start may have left a token.
     #[must_use]
     pub(crate) fn leftover(settings: &Settings) -> PathBuf {
         settings.data.join(FILE)
     }
 
-    /// Puts a secret there, durably. The token must not be in force before.
+    /// Saves a secret durably. The token must not be activated before this returns.
     ///
     /// # Errors
-    /// The text is for the operator.
+    ///
+    /// A message for the operator, if the file cannot be written or must not be overwritten.
     pub(crate) fn keep(&self, secret: Secret) -> Result<Kept, String> {
         let path = match self {
             Self::Banner => return Ok(Kept::Shown(secret)),
             Self::DataDirectory(path) => {
-                // A crash may have come between the file and its token.
+                // An earlier start may have crashed after writing the file and before storing the token.
                 match fs::remove_file(path) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(format!("cannot write the root token to {}: {error}", path.display()));
@@ -90,8 +94,8 @@ impl RootOut {
         match write(path, secret.reveal()) {
             Ok(()) => Ok(Kept::In(path.clone())),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(format!(
-                "a root token was made, but {} is there already and is not written over: move it away, or name another \
-                 file with --root-token-out",
+                "cannot write the generated root token to {}: the file already exists. Move it away, or choose \
+                 another file with --root-token-out",
                 path.display()
             )),
             Err(error) => Err(format!("cannot write the root token to {}: {error}", path.display())),
@@ -100,29 +104,29 @@ impl RootOut {
 }
 
 impl Kept {
-    /// Takes back what was kept: the token did not come into force.
+    /// Deletes the saved secret, because its token was not activated.
     pub(crate) fn discard(self) {
         match self {
             Self::Shown(_) => {}
             Self::In(path) => {
                 if let Err(error) = fs::remove_file(&path) {
-                    tracing::warn!("{} holds a root token that does not exist: {error}", path.display());
+                    tracing::warn!(path = %path.display(), %error, "failed to remove the file of an unused root token");
                 }
             }
         }
     }
 
-    /// The lines of the banner.
+    /// Returns the banner lines for the token.
     #[must_use]
     pub(crate) fn text(&self) -> String {
         match self {
             Self::Shown(secret) => format!(
-                "# The root token, shown this once: keep it. It may do everything and does not expire.\n\
+                "# This root token is shown only once: store it safely. It has all permissions and does not expire.\n\
                  export S2_ACCESS_TOKEN={}\n",
                 secret.reveal()
             ),
             Self::In(path) => format!(
-                "# The root token is in {}, for this user only. It may do everything and does not expire.\n\
+                "# The root token is in {}, readable only by this user. It has all permissions and does not expire.\n\
                  export S2_ACCESS_TOKEN=\"$(cat '{}')\"\n",
                 path.display(),
                 path.display().to_string().replace('\'', r"'\''")
@@ -131,8 +135,9 @@ impl Kept {
     }
 }
 
-/// Removes a file that we have written when the token in it is none any more, so that nobody trusts it. `is_known` is asked
-/// by the hash of a secret.
+/// Removes a generated token file whose token is no longer valid, so that it does not mislead the operator.
+///
+/// `is_known` returns whether a secret's hash belongs to a valid token.
 pub(crate) fn remove_dead(path: &Path, is_known: impl FnOnce(&SecretHash) -> bool) {
     let Ok(text) = fs::read(path) else { return };
     let text = text.trim_ascii();
@@ -141,17 +146,17 @@ pub(crate) fn remove_dead(path: &Path, is_known: impl FnOnce(&SecretHash) -> boo
     }
     let shown = path.display();
     match fs::remove_file(path) {
-        Ok(()) => tracing::warn!("{shown} held a root token that was revoked, and was removed"),
-        Err(error) => tracing::warn!("{shown} holds a root token that was revoked, and cannot be removed: {error}"),
+        Ok(()) => tracing::warn!(path = %shown, "removed the file of a revoked root token"),
+        Err(error) => tracing::warn!(path = %shown, %error, "failed to remove the file of a revoked root token"),
     }
 }
 
-/// A new file, whole and durable, that only this user may read.
+/// Durably writes the secret to a new file that only its owner can read.
 fn write(path: &Path, secret: &str) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let written = writeln!(file, "{secret}").and_then(|()| file.sync_all());
     let durable = written.and_then(|()| File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all());
-    // Half a token is worse than none.
+    // Do not leave a partial token behind.
     durable.inspect_err(|_| fs::remove_file(path).unwrap_or_default())
 }
 
@@ -185,18 +190,18 @@ mod tests {
     fn a_file_goes_only_when_it_holds_a_dead_token_of_ours() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join(FILE);
-        remove_dead(&path, |_| panic!("nobody is asked about nothing"));
+        remove_dead(&path, |_| panic!("a missing file needs no look-up"));
         let made = secret();
         RootOut::DataDirectory(path.clone()).keep(made).map(|_| ()).expect("it is new");
         let text = fs::read_to_string(&path).expect("it is there");
         let hash = secret::hash(text.trim().as_bytes());
         remove_dead(&path, |asked| *asked == hash);
-        assert!(path.exists(), "it is in force");
+        assert!(path.exists(), "the token is valid");
         remove_dead(&path, |_| false);
         assert!(!path.exists());
-        fs::write(&path, "a-root-token-of-somebody").expect("it is written");
+        fs::write(&path, "a-root-token-of-the-operator").expect("it is written");
         remove_dead(&path, |_| false);
-        assert!(path.exists(), "it is not ours");
+        assert!(path.exists(), "the server did not generate the token");
     }
 
     #[test]
@@ -205,7 +210,7 @@ mod tests {
         let path = dir.path().join(FILE);
         fs::write(&path, "mine").expect("it is written");
         let why = RootOut::File(path.clone()).keep(secret()).err().expect("it is there");
-        assert!(why.contains("move it away") && fs::read_to_string(&path).expect("it stays") == "mine", "{why}");
+        assert!(why.contains("Move it away") && fs::read_to_string(&path).expect("it stays") == "mine", "{why}");
         RootOut::DataDirectory(path.clone()).keep(secret()).map(|_| ()).expect("a leftover");
         assert!(fs::read_to_string(&path).expect("it is new").starts_with("mr_"));
         assert!(RootOut::File(dir.path().join("no/where")).check().is_err());

@@ -1,4 +1,5 @@
-//! Requests for streams of the classes Standard and Express: a front asks whom a [`Search`] says, and remembers where it has found them.
+//! Request routing for streams in the Standard and Express storage classes. The worker follows a [`Search`] and caches
+//! where it found each stream.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -13,15 +14,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{By, answered};
 
-/// Where a stream was found, if not in the group of its name.
+/// The shard and group of a stream, if it is not in the group that its name hashes to.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found(Option<(ShardId, GroupId)>);
 
 impl Found {
-    /// In the group of its name.
+    /// The stream is in the group that its name hashes to.
     pub(super) const BY_NAME: Self = Self(None);
 
-    /// Where that incarnation of it is asked from now on.
+    /// Redirects a shard and target to this location, for later requests to the same incarnation.
     pub(crate) fn place(self, (shard, target): (ShardId, Target)) -> (ShardId, Target) {
         match self.0 {
             Some((shard, group)) => (shard, Target { group, ..target }),
@@ -30,7 +31,8 @@ impl Found {
     }
 }
 
-/// The classes in which this front has found streams lately: their records need not go to the group of their name and back.
+/// Direct-mapped cache of the class groups in which this worker recently found streams. A hit saves the round trip to
+/// the name's group.
 #[derive(Default)]
 pub(super) struct Hints(RefCell<Vec<(u64, Option<GroupId>)>>);
 
@@ -52,17 +54,17 @@ impl Hints {
     }
 }
 
-/// Of a stream among hints, and what tells it from others there.
+/// Returns a stream's cache index, and the hash that distinguishes it from other streams at that index.
 fn place_of(target: &Target) -> (usize, u64) {
     let hash = xxh3_64_with_seed(target.stream.as_str().as_bytes(), target.basin_id.0);
     (usize::from((hash >> 48) as u16), hash)
 }
 
 impl By<'_> {
-    /// [`By::ask`], and where it was answered.
+    /// Like [`AuthorizedClient::request`], but also returns the location of the stream.
     ///
     /// # Errors
-    /// As there.
+    /// See [`AuthorizedClient::request`].
     pub(crate) async fn find(self, shard: ShardId, op: Op) -> Result<(Reply, Found), Failure> {
         if self.has_one_way(&op) {
             return answered(self.begin(shard, op)?.await).map(|reply| (reply, Found::BY_NAME));
@@ -74,7 +76,8 @@ impl By<'_> {
         !self.store.classes().is_empty() && op.target().is_some_and(|target| target.incarnation.is_none())
     }
 
-    /// Boxed: a cluster without classes has no use for its room.
+    /// Locates a stream and sends it a request. The future is boxed, so that clusters without storage classes do not
+    /// pay for its size.
     pub(super) fn search(
         self,
         shard: ShardId,
@@ -111,22 +114,23 @@ impl By<'_> {
         })
     }
 
-    /// Asks a class for something that is about no single stream.
+    /// Sends a storage class a request that concerns no single stream.
     ///
     /// # Errors
-    /// When it is not served just now.
+    /// Fails if the class is currently unavailable.
     pub(crate) async fn ask_class(self, group: GroupId, ask: ClassAsk) -> Result<Reply, Failure> {
         self.ask_leader(self.shard_of(group)?, Op::OfClass { group, ask }).await
     }
 
-    /// The groups of classes that may be asked: no other node is known to lack them.
+    /// Returns the class groups that can be queried: those that no other node is known to lack.
     pub(crate) fn known_classes(self) -> Vec<GroupId> {
         let lines = || self.store.0.links.iter().flat_map(|links| links.asks.lines());
         let groups = self.store.classes().iter().map(|(group, _)| *group);
         groups.filter(|group| !lines().any(|(_, line)| line.lacks(*group))).collect()
     }
 
-    /// Over so many shards of its class a new stream may go: all nodes have those. One that has not said so yet may come back with a single one.
+    /// Returns the number of class shards that a new stream may be placed on: the minimum over all nodes. A node that
+    /// has not reported yet counts as one, because it may return with only one.
     fn shards_for_new(self) -> u8 {
         let lines = self.store.0.links.iter().flat_map(|links| links.asks.lines());
         let own = self.store.class_shards_count();
@@ -139,6 +143,6 @@ impl By<'_> {
     }
 }
 
-/// So long somebody tries to create a stream whose name others claim and let go of.
+/// Time for which a creation is retried while other requests claim and release the same name.
 const CONFLICT_TIME_MAX: Duration = Duration::from_secs(15);
 const CONFLICT_PAUSE: Duration = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! What the tier does in bulk stands behind whoever appends, when they want the same processor: to make chunks, and to send them.
+//! Low-priority threads for building and uploading chunks, so that appends win when both need the same CPU.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use tokio::task::JoinSet;
 
 use super::Threads;
 
-/// Sends chunks, with threads and connections of its own: no read and no journal waits for these.
+/// Uploads chunks on its own threads and connections, so that reads and journal writes never queue behind them.
 pub(super) struct Sender {
     bucket: Bucket,
     threads: Threads,
 }
 
 impl Sender {
-    /// Starts a sender for `bucket`.
+    /// Starts an uploader for `bucket`.
     pub(super) fn open(bucket: &Bucket) -> Result<Self, String> {
         Ok(Self { bucket: bucket.reconnect()?, threads: Threads::start("tier-send", step_back)? })
     }
@@ -26,15 +26,15 @@ impl Sender {
     /// See [`create`].
     pub(super) async fn create(&self, name: String, object: Bytes, throttle: Throttle) -> Result<(), Failure> {
         let parts = InParts(Arc::new(move |bytes, write| throttle.in_parts(bytes, write)));
-        // It ends with this, should nobody wait any more.
+        // Dropping the set cancels the upload if the caller stops waiting.
         let (mut sending, bucket) = (JoinSet::new(), self.bucket.writing(parts));
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());
-        let sent = sending.join_next().await.expect("there is one");
+        let sent = sending.join_next().await.expect("one task was spawned");
         sent.unwrap_or_else(|error| Err(Failure::NotNow(error.to_string())))
     }
 }
 
-/// Does something that takes long on a thread of its own. `None` when there is no thread to be had, or it panicked.
+/// Runs long work on a new low-priority thread. Returns `None` if the thread cannot be started or panics.
 pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name("tier-chunk".to_owned()).spawn(move || {
@@ -45,7 +45,9 @@ pub(super) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     result.await.ok()
 }
 
-/// On Linux that is a thread's own matter, and of those that it starts. Where it may not be nice, it is not.
+/// Lowers the priority of the calling thread, if that is permitted.
+///
+/// On Linux the nice value is per thread, and is inherited by the threads that it starts.
 fn step_back() {
     if let Ok(process) = rustix::process::getpriority_process(Some(rustix::process::getpid())) {
         let _ = rustix::process::setpriority_process(None, process + NICE);

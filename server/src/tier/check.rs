@@ -2,7 +2,7 @@
 //!
 //! 1. Every bucket is probed for conditional writes, ranged reads and listings.
 //! 2. The tier bucket must not need more class shards than are configured. If it has no owner yet, a cluster may claim
-//!    it only after this node has compared its identity with the other nodes' (`cluster/same_tier.rs`).
+//!    it only after this node has compared its identity with the other nodes' ([`Trouble::confirm_place`]).
 //! 3. An Express bucket must carry the identity of this tier, so that two deployments never share a journal.
 //!
 //! The bucket's [`Gate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
@@ -107,8 +107,8 @@ impl BucketCheck {
         let used_count = class_shards_count(&self.bucket).await.map_err(unavailable)?;
         if used_count > class_shards {
             return Err(Unfit::Lies(format!(
-                "class-shards is {class_shards}, and streams of this tier are in {used_count} shards of a class: say \
-                 --class-shards {used_count}, or more"
+                "class-shards is {class_shards}, but this tier has streams in {used_count} shards of a class. \
+                 Set --class-shards to at least {used_count}"
             )));
         }
         self.trouble.set_place(self.bucket.place(&nonce).await.map_err(unavailable)?);

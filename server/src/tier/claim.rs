@@ -1,5 +1,8 @@
-//! Whose a tier is. Two that store in the same place would delete each other's objects, so it belongs to one server or cluster; whoever was
-//! made from what is there takes it over, and then the one before stores and deletes nothing more.
+//! Tier ownership, which fences out all writers but one.
+//!
+//! Two deployments that shared a tier would delete each other's objects, so a tier belongs to one server or cluster. A
+//! deployment that was restored from a tier takes it over, after which the previous owner can no longer upload or
+//! delete.
 
 use std::fs;
 use std::path::Path;
@@ -15,24 +18,25 @@ use tiering::failures::Operation;
 use crate::peers::membership::Mark;
 use crate::peers::whole_file;
 
-/// What a server says of itself to a tier.
+/// A server's or cluster's claim to the ownership of its tier.
 #[derive(Debug)]
 pub(crate) struct Claim {
     id: String,
-    /// Whom it may take the tier over from.
+    /// The IDs of the owners from which this claim may take the tier over.
     before: Vec<String>,
-    /// When it was last known to be the owner.
+    /// Time at which ownership was last confirmed.
     checked: Mutex<Option<Instant>>,
     used: Mark,
-    /// Whether it is there, without a look at the disk.
+    /// True if `used_marker` exists. Cached to avoid disk access.
     is_used: AtomicBool,
 }
 
 impl Claim {
-    /// Of a server or cluster that was part of these before, with the directory that it has here.
+    /// Creates the claim for the server or cluster `id`, which succeeds `predecessors`. `data` is the data directory.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    ///
+    /// If the data directory cannot be read.
     pub(crate) fn new(id: String, mut before: Vec<String>, data: &Path) -> Result<Self, String> {
         let path = data.join(TAKEN_FROM);
         match fs::read_to_string(&path) {
@@ -44,7 +48,7 @@ impl Claim {
         Ok(Self { id, before, checked: Mutex::default(), is_used: used.is_there().into(), used })
     }
 
-    /// Notes in a directory that it was made from a tier that had this owner.
+    /// Records in a restored data directory that its tier belonged to `owner`.
     pub(crate) fn note(data: &Path, owner: &str) -> std::io::Result<()> {
         whole_file::put(data, TAKEN_FROM, owner)
     }
@@ -54,46 +58,50 @@ impl Claim {
         !self.before.is_empty()
     }
 
-    /// Whether records of this server are in the tier.
+    /// Returns whether this server has records in the tier.
     pub(crate) fn is_used(&self) -> bool {
         self.is_used.load(Relaxed)
     }
 
-    /// Some are from now on.
+    /// Records that this server has records in the tier.
     pub(crate) fn use_it(&self) {
         if !self.is_used.swap(true, Relaxed)
             && let Err(error) = self.used.begin()
         {
-            tracing::warn!("cannot note in the data directory that the tier has records: {error}");
+            tracing::warn!(%error, "failed to record in the data directory that the tier is in use");
         }
     }
 
-    /// Whether they cannot be here, since nobody has ever stored anything.
+    /// Returns whether `bucket` cannot be this server's tier: the server has uploaded records, but the bucket has never
+    /// had an owner.
     ///
     /// # Errors
-    /// When the tier does not answer.
+    ///
+    /// If the bucket is unreachable.
     pub(crate) async fn is_elsewhere(&self, bucket: &Bucket) -> Result<bool, Failure> {
         Ok(self.is_used() && bucket.owner().await?.is_none())
     }
 
-    /// Whether it was ours before it was somebody else's.
+    /// Returns whether this claim has ever owned the tier.
     ///
     /// # Errors
-    /// When the tier does not answer.
+    ///
+    /// If the bucket is unreachable.
     pub(crate) async fn was_ours(&self, bucket: &Bucket) -> Result<bool, Failure> {
         Ok(bucket.owners().await?.contains(&self.id))
     }
 
-    /// Makes sure that the tier is ours; what was so a moment ago is taken to be so.
+    /// Checks ownership, unless a recent check succeeded. A directory bucket is checked every time.
     pub(crate) async fn hold(&self, bucket: &Bucket) -> Result<(), Failure> {
         let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner).filter(|_| !bucket.is_directory());
         if checked.is_some_and(|at| at.elapsed() < CHECK_PAUSE) { Ok(()) } else { self.check(bucket).await }
     }
 
-    /// Stores something, and makes sure that the tier is ours before and after: a directory may lose its disk meanwhile.
+    /// Runs an upload, and checks ownership before and after it, because a directory can be unmounted in between.
     ///
     /// # Errors
-    /// When it is not, or nothing was stored.
+    ///
+    /// If this claim does not own the tier, or the upload fails.
     pub(crate) async fn storing<T>(
         &self,
         bucket: &Bucket,
@@ -104,7 +112,7 @@ impl Claim {
         self.hold(bucket).await.map(|()| stored)
     }
 
-    /// Makes sure that the tier is ours now.
+    /// Checks ownership against the bucket, and claims the tier if it is unowned or owned by a predecessor.
     pub(crate) async fn check(&self, bucket: &Bucket) -> Result<(), Failure> {
         loop {
             let number = match bucket.owner().await? {
@@ -115,23 +123,24 @@ impl Claim {
                 Some((number, owner)) if self.before.contains(&owner) => number + 1,
                 Some((_, owner)) => {
                     return Err(Failure::Lost(format!(
-                        "it belongs to another server or cluster, {owner}. If that was restored from this tier, this one must not run any more; \
-                         otherwise give it a place of its own"
+                        "the tier belongs to another server or cluster, {owner}. If that one was restored from \
+                         this tier, this server must not run any more. Otherwise, give this server its own \
+                         bucket or prefix"
                     )));
                 }
                 None if self.is_used() => return Err(Failure::NotNow(ELSEWHERE.to_owned())),
                 None => 1,
             };
-            // Whoever was sooner is seen in the next round.
+            // If another claimant wins the race, the next iteration sees its claim.
             bucket.own(number, &self.id).await?;
         }
     }
 }
 
 const TAKEN_FROM: &str = "tier-taken-from";
-/// Of a place where nothing is, though there should be something.
-const ELSEWHERE: &str = "nothing is there, and this server has records in its tier. Is the directory mounted, is it the right bucket? To move \
-                         a tier, copy all objects before the server starts with the new place";
+/// The error for an empty bucket that should hold this server's records.
+const ELSEWHERE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
+ this is the right bucket. To move a tier, copy all objects before starting the server with the new location";
 const CHECK_PAUSE: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
@@ -148,14 +157,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let bucket = Bucket::open(&format!("file:{}", dir.path().join("bucket").display())).expect("made");
         let [a, b, c] = [("a", &[][..]), ("b", &[]), ("c", &["a"])].map(|(id, before)| claim(id, before, dir.path()));
-        a.hold(&bucket).await.expect("it is nobody's");
-        assert!(b.hold(&bucket).await.expect_err("it is a's").to_string().contains("another server"));
-        c.hold(&bucket).await.expect("c was a");
-        a.hold(&bucket).await.expect_err("it is no more, and a directory is looked into each time");
-        assert!(a.was_ours(&bucket).await.expect("it answers") && !b.was_ours(&bucket).await.expect("it answers"));
+        a.hold(&bucket).await.expect("the tier is unowned");
+        assert!(b.hold(&bucket).await.expect_err("a owns the tier").to_string().contains("another server"));
+        c.hold(&bucket).await.expect("c succeeds a");
+        a.hold(&bucket).await.expect_err("a was fenced, and a directory is checked every time");
+        assert!(a.was_ours(&bucket).await.expect("reachable") && !b.was_ours(&bucket).await.expect("reachable"));
         Claim::note(dir.path(), "c").expect("written");
         claim("d", &[], dir.path()).check(&bucket).await.expect("its directory was made from c's tier");
-        c.check(&bucket).await.expect_err("it is d's");
+        c.check(&bucket).await.expect_err("d owns the tier");
     }
 
     #[tokio::test]
@@ -168,8 +177,8 @@ mod tests {
         used.check(&right).await.expect("nor here");
         used.use_it();
         for claim in [used, claim("a", &[], dir.path())] {
-            assert!(!claim.is_elsewhere(&right).await.expect("it answers"));
-            assert!(claim.is_elsewhere(&place("empty")).await.expect("it answers"));
+            assert!(!claim.is_elsewhere(&right).await.expect("reachable"));
+            assert!(claim.is_elsewhere(&place("empty")).await.expect("reachable"));
             claim.hold(&right).await.expect("it is there");
             assert!(matches!(claim.hold(&place("empty")).await, Err(Failure::NotNow(_))));
         }

@@ -1,4 +1,4 @@
-//! What there is in a tier, for whoever has nothing else.
+//! Listing and verification of a tier's objects without a data directory, for `millrace restore` and `millrace tier`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,14 +15,15 @@ use tiering::inventory::{CatalogSummary, Dated, Store, missing_catalog};
 use tiering::{Chunk, ChunkId, Failure, Memory, OpenChunk, Sink as _, Source, journal, name, rows_of};
 use tokio::task::JoinSet;
 
-/// Refuses a bucket that somebody has written to a moment ago.
+/// Checks that no server has written to the bucket recently.
 pub(crate) async fn has_been_left(bucket: &Bucket) -> Result<(), String> {
     for id in bucket.groups().await.map_err(told)? {
         let (catalogs, notes) = bucket.catalogs(id).await.map_err(told)?;
         let age = catalogs.iter().chain(&notes).map(|dated| dated.age).min().unwrap_or(ALIVE);
         if age < ALIVE {
             return Err(format!(
-                "somebody has written to the tier {} s ago. Stop whatever uses it, and see to it that it never starts again; then say --force",
+                "the tier was last written {} s ago, so a server may still be using it. Stop that server, make \
+                 sure that it never starts again, and then pass --force",
                 age.as_secs()
             ));
         }
@@ -84,7 +85,7 @@ impl GroupListing {
             let mut catalog = None;
             if let Some(dated) = newest().await? {
                 let bytes = bucket.whole(&dated.name).await.map_err(told)?;
-                let summary = catalog::summarize(&bytes).ok_or_else(|| format!("{} is damaged", dated.name))?;
+                let summary = catalog::summarize(&bytes).ok_or_else(|| format!("catalog {} is corrupt", dated.name))?;
                 catalog = Some((dated, summary));
             }
             let objects = bucket.objects(id).await.map_err(told)?;
@@ -112,35 +113,35 @@ impl GroupListing {
     }
 }
 
-/// Reads all of a chunk, and holds every byte of it against its checksum.
+/// Downloads a whole chunk, and verifies all its checksums.
 pub(crate) async fn prove(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), Failure> {
     let mut memory = Memory::default();
     memory.put(group, id, bucket.whole(&name(group, id)).await?);
-    let damaged = || Failure::Lost(format!("{}: frames are damaged", name(group, id)));
+    let damaged = || Failure::Lost(format!("{}: frame checksum mismatch", name(group, id)));
     for (chunk, _) in memory.chunks_of(group)? {
         Proved::of(&memory.frames_of((group, &chunk))?).ok_or_else(damaged)?;
     }
     Ok(())
 }
 
-/// The groups of storage classes that have journals in a bucket.
+/// Returns the groups of the storage-class shards that have journals in a bucket.
 pub(crate) async fn classes(bucket: &Bucket) -> Result<Vec<GroupId>, String> {
     let names = journal::tools::names(bucket).await.map_err(told)?;
     Ok(names.iter().filter_map(|name| GroupId::named(name)).collect())
 }
 
-/// Shards that a class has to have for all of them to be served.
+/// Returns the number of shards per class that is needed to serve all journals in a bucket.
 pub(crate) async fn class_shards_count(bucket: &Bucket) -> Result<u8, String> {
     classes(bucket).await.map(GroupId::shards_count)
 }
 
-/// The objects of those journals, with their sizes.
+/// Returns the names and sizes in bytes of all journal objects in a bucket.
 pub(crate) async fn journals(bucket: &Bucket) -> Result<Vec<(String, u64)>, String> {
     let names = classes(bucket).await?.into_iter().filter_map(GroupId::class_name);
     journal::tools::objects(bucket, names).await.map_err(told)
 }
 
-/// Holds all of them against their checksums. Returns how many are whole, and how many are not.
+/// Verifies the checksums of all journal objects. Returns the numbers of valid and of corrupt objects.
 pub(crate) async fn prove_journals(bucket: &Bucket) -> Result<(usize, usize), String> {
     let read = |(name, _): (String, u64)| {
         let bucket = bucket.clone();
@@ -149,7 +150,9 @@ pub(crate) async fn prove_journals(bucket: &Bucket) -> Result<(usize, usize), St
     for_each(journals(bucket).await?, 2 * WHOLE, read).await.map(|(whole, damaged)| (whole.len(), damaged))
 }
 
-/// Does the same for each, so many at a time. What is lost is left out, told and counted.
+/// Runs `operation` on every item, at most `concurrency` at a time.
+///
+/// Returns the results, and the number of missing or corrupt objects, each of which is also printed to stderr.
 pub(crate) async fn for_each<T, R: Send + 'static, F: Future<Output = Result<R, Failure>> + Send + 'static>(
     mut todo: Vec<T>,
     at_a_time: usize,
@@ -167,7 +170,7 @@ pub(crate) async fn for_each<T, R: Send + 'static, F: Future<Output = Result<R, 
             Some(Ok(Ok(result))) => done.push(result),
             Some(Ok(Err(Failure::Lost(why)))) => {
                 lost += 1;
-                eprintln!("damaged or missing: {why}");
+                eprintln!("corrupt or missing: {why}");
             }
             Some(Ok(Err(Failure::NotNow(why)))) => return Err(why),
             Some(Err(error)) => return Err(error.to_string()),
@@ -185,7 +188,7 @@ async fn look_into(bucket: &Bucket, group: GroupId, id: ChunkId, bytes: u64) -> 
     Ok((chunk, rows_of(&Direct(bucket, open), (group, &chunk)).await?))
 }
 
-/// One chunk, without a cache.
+/// A source that reads one chunk directly from the bucket, without a cache.
 struct Direct<'a>(&'a Bucket, OpenChunk);
 
 impl Source for Direct<'_> {
@@ -198,9 +201,9 @@ impl Source for Direct<'_> {
     }
 }
 
-/// Who has written to the tier within this time may still be there.
+/// A server that has written to the tier within this time may still be running.
 const ALIVE: Duration = Duration::from_secs(300);
-/// Objects of which a small part is read, or which are small, at a time,
+/// Concurrency for small objects and for small ranges of objects.
 pub(crate) const PARTS: usize = 32;
-/// and those of which all is: together they are to come over a slow line before the first is given up, and to be in memory.
+/// Concurrency for whole chunks. Together they must fit in memory, and must not time out on a slow network.
 pub(crate) const WHOLE: usize = 4;

@@ -1,4 +1,7 @@
-//! The journals of the storage classes: gathers what their shards have done to files, and commits it, so often as objects are worth their price.
+//! Group commit for the storage-class journals.
+//!
+//! Each class shard sends its file changes here. They are batched and committed to object storage as one object, at a
+//! limited rate because every object costs a request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +22,7 @@ use tokio::time::Instant;
 use super::Room;
 use crate::peers::identity::random;
 
-/// Where the journals are, by their groups, when each class has so many shards.
+/// Returns the journal location for each group, given `shards_count` shards per class.
 pub(super) fn places(tier: &Bucket, express: &[Bucket], shards_count: u8) -> BTreeMap<GroupId, Arc<Place>> {
     let classes = [(GroupId::STANDARD, std::slice::from_ref(tier)), (GroupId::EXPRESS, express)];
     let mut places = BTreeMap::new();
@@ -46,31 +49,32 @@ impl Room {
         let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
         let dir = dir()?;
         let opening = async {
-            // Whoever has lost the tier to a restored server must not fence that one out.
+            // Check ownership first: a server that has lost the tier to a restored server must not fence that server
+            // out.
             self.claim.check(self.shelf.bucket()).await?;
             Journal::open(place, &dir, nonce).await
         };
         let journal = runtime.block_on(self.storing(opening)).map_err(|failure| failure.to_string())?;
         self.claim.use_it();
-        // As many as the shard has under way.
+        // The channel is bounded in practice by the number of writes that the shard has in flight.
         let (give, given) = unbounded_channel();
         let pause = if group.class() == MeteredClass::Express { EXPRESS_PAUSE } else { STANDARD_PAUSE };
         let keeper =
             Keeper { room: Arc::clone(self), journal, uploads: JoinSet::new(), waiting: Vec::new(), has_news: false };
         drop(runtime.spawn(keeper.keep(given, pause)));
-        // When the keeper has ended, the shard has heard why.
+        // If the send fails, the committer has stopped and has already reported the reason to the shard.
         Ok(Some(driver::Journal::new(move |changes, done| drop(give.send((changes, done))))))
     }
 }
 
-/// Has a journal, until its shard ends or something fails.
+/// Owns a journal and commits its changes, until the shard stops or an operation fails.
 struct Keeper {
     room: Arc<Room>,
     journal: Journal,
     uploads: JoinSet<(String, Result<Uploaded, Failure>, Done)>,
-    /// For the next round.
+    /// The completion callbacks for the next commit.
     waiting: Vec<Done>,
-    /// That has something to commit. Otherwise it only confirms.
+    /// True if there are changes to commit. Otherwise the next round only confirms that this node is still the writer.
     has_news: bool,
 }
 
@@ -126,7 +130,7 @@ impl Keeper {
     }
 }
 
-/// Tells a journal of a change. Returns a file that has to be uploaded first instead.
+/// Applies a file change to a journal. Returns the path instead if the file must be uploaded first.
 pub(super) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf> {
     match change {
         FileChange::Make { path, bytes, head } => journal.make(name_of(&path), bytes, &head),
@@ -138,9 +142,9 @@ pub(super) fn apply(journal: &mut Journal, change: FileChange) -> Option<PathBuf
 }
 
 pub(super) fn name_of(path: &Path) -> String {
-    path.file_name().expect("it is a file").to_string_lossy().into_owned()
+    path.file_name().expect("a journal path has a file name").to_string_lossy().into_owned()
 }
 
-/// From one object to the next at least: 20 a second. Express pays for being early.
+/// Minimum time between two commits: 20 objects per second. Express pays for more objects to get lower latency.
 const STANDARD_PAUSE: Duration = Duration::from_millis(50);
 const EXPRESS_PAUSE: Duration = Duration::from_millis(5);

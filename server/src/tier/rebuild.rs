@@ -1,4 +1,5 @@
-//! `millrace tier rebuild`: a storage class whose journal is lost or damaged gets another, of what the tier has of its streams.
+//! `millrace tier rebuild`: replaces the lost or corrupt journal of a storage class with one built from the tier's
+//! chunks.
 
 use std::sync::Arc;
 
@@ -27,9 +28,9 @@ pub(crate) async fn rebuild(
 ) -> Result<(), String> {
     let place = places(tier, express, CLASS_SHARDS_MAX)
         .remove(&group)
-        .ok_or("the class Express needs its buckets: say --express")?;
+        .ok_or("rebuilding the Express class requires its buckets. Pass them with --express")?;
     if !place.is_begun().await.map_err(told)? {
-        return Err("no stream was ever made in this shard of the class".to_owned());
+        return Err("this class shard has no journal to rebuild: no stream was ever created in it".to_owned());
     }
     let nonce = u64::from_le_bytes(random().map_err(|error| error.to_string())?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
@@ -41,7 +42,7 @@ pub(crate) async fn rebuild(
         store(&mut journal, changes).await.map_err(told).map(|()| streams)
     };
     let streams = stored.await;
-    // Nothing is in it that the buckets do not have.
+    // The directory holds only copies of data that is in the buckets.
     let _ = std::fs::remove_dir_all(&dir);
     print!("{}", report(&streams?));
     println!("after checking the streams, run `millrace tier confirm-restore` to allow the deletion of old objects");
@@ -68,11 +69,11 @@ fn report(streams: &[RestoredStream]) -> String {
         match lost {
             0 => format!("  {name} ends at {}{cause}\n", tail.seq_num),
             _ => {
-                format!("  {name} ends at {}{cause}, and lacks {} before that\n", tail.seq_num, count(*lost, "record"))
+                format!("  {name} ends at {}{cause}, and is missing {} before that\n", tail.seq_num, count(*lost, "record"))
             }
         }
     });
     let all = count(streams.len() as u64, "stream");
-    format!("the class has a new journal with {all}; what was acknowledged beyond their ends is lost\n")
+    format!("rebuilt the journal with {all}; any acknowledged records beyond these tails are lost\n")
         + &lines.collect::<String>()
 }

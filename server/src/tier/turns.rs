@@ -1,38 +1,42 @@
-//! How many things are done at a time: as many as get done. On a slow line that is one after the other, where all together would each take too long.
+//! Adaptive concurrency limit for uploads.
+//!
+//! Each failure lowers the limit by one, and a full window of successes doubles it. On a slow network the uploads
+//! therefore run one at a time, instead of all timing out together.
 
 use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Semaphore;
 
-/// Turns, of which there are more or fewer as things go well or not.
+/// A semaphore whose number of permits shrinks on failures and grows on successes.
 pub(crate) struct Turns {
     free: Semaphore,
     count_max: usize,
     known: Mutex<Known>,
 }
 
-/// What came of the turns that were taken.
+/// The adaptive state of the limiter.
 struct Known {
-    /// Turns that there are.
+    /// The current concurrency limit.
     count: usize,
-    /// How often things have gone well since that changed, or one has not.
+    /// Successes since the last failure or change of the limit.
     well_count: usize,
 }
 
 impl Turns {
-    /// So many, as long as all goes well.
+    /// Creates a limiter that starts at its maximum.
     #[must_use]
     pub(crate) fn new(count_max: usize) -> Self {
         let known = Mutex::new(Known { count: count_max, well_count: 0 });
         Self { free: Semaphore::new(count_max), count_max, known }
     }
 
-    /// Does something when it has its turn.
+    /// Runs `work` once a permit is available, and adjusts the limit according to the result.
     ///
     /// # Errors
-    /// Those of `work`.
+    ///
+    /// Returns the error of `work`.
     pub(crate) async fn take<T, E>(&self, work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let turn = self.free.acquire().await.expect("nobody closes it");
+        let turn = self.free.acquire().await.expect("the semaphore is never closed");
         let done = work.await;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if done.is_ok() {
@@ -61,11 +65,11 @@ mod tests {
     async fn failures_take_turns_away_but_for_the_last_and_success_gives_them_back() {
         let turns = Turns::new(6);
         for left in [5, 4, 3, 2, 1, 1, 1] {
-            turns.take(async { Err::<(), ()>(()) }).await.expect_err("it fails");
+            turns.take(async { Err::<(), ()>(()) }).await.expect_err("the work fails");
             assert_eq!(turns.free.available_permits(), left);
         }
         for there in [2, 2, 4, 4, 4, 4, 6, 6] {
-            turns.take(async { Ok::<_, ()>(()) }).await.expect("it goes well");
+            turns.take(async { Ok::<_, ()>(()) }).await.expect("the work succeeds");
             assert_eq!(turns.free.available_permits(), there);
         }
     }

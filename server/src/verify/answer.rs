@@ -1,12 +1,12 @@
-//! What an answer of the server means: did it happen, did it certainly not, or does nobody know.
+//! Classifies server responses: the operation was applied, was definitely not applied, or has an unknown outcome.
 
 use serde::Deserialize;
 use sim::history::{Ack, BodyHash, Outcome, Refusal, Seen};
 
-/// An answer that breaks the protocol, in words.
+/// The description of a response that violates the protocol.
 pub(super) type Breach = String;
 
-/// What became of an append.
+/// Parses the response to an append.
 pub(super) fn append(status: u16, body: &[u8]) -> Result<Outcome, Breach> {
     match status {
         200 => {
@@ -28,7 +28,7 @@ pub(super) fn append(status: u16, body: &[u8]) -> Result<Outcome, Breach> {
     }
 }
 
-/// The tail that an answer to a check-tail tells; `None` when it is an error.
+/// Parses the response to a check-tail. Returns `None` for an error response.
 pub(super) fn tail(status: u16, body: &[u8]) -> Result<Option<u64>, Breach> {
     match status {
         200 => unwritten(body).map(Some).ok_or_else(|| breach("a tail", status, body)),
@@ -36,18 +36,18 @@ pub(super) fn tail(status: u16, body: &[u8]) -> Result<Option<u64>, Breach> {
     }
 }
 
-/// A part of a read.
+/// One page of a read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Page {
-    /// Some records; there may be more.
+    /// Some records; more may follow.
     Records(Vec<Seen>),
-    /// Nothing from here on, and this is the tail.
+    /// The read reached this tail.
     End { tail: u64 },
-    /// No answer to the question.
+    /// The server returned an error.
     Failed,
 }
 
-/// What an answer to a read tells.
+/// Parses the response to a read.
 pub(super) fn page(status: u16, body: &[u8]) -> Result<Page, Breach> {
     match status {
         200 => {
@@ -68,7 +68,8 @@ pub(super) fn page(status: u16, body: &[u8]) -> Result<Page, Breach> {
     }
 }
 
-/// Whether the code promises that nothing happened (s2-wire.md 1.9). Only beside its own status does it count.
+/// Returns true if the error code guarantees that the request had no effect. A code counts only together with its own
+/// status.
 fn is_without_effect(code: &str, status: u16) -> bool {
     let expected = match code {
         "bad_frame" | "bad_header" | "bad_json" | "bad_path" | "bad_proto" | "bad_query" | "decryption_failed" => 400,
@@ -116,7 +117,7 @@ fn unwritten(body: &[u8]) -> Option<u64> {
 
 fn breach(wanted: &str, status: u16, body: &[u8]) -> Breach {
     let shown = &body[..body.len().min(BODY_BYTES_SHOWN_MAX)];
-    format!("status {status} without {wanted} in it: {}", String::from_utf8_lossy(shown))
+    format!("status {status}, but the body does not contain {wanted}: {}", String::from_utf8_lossy(shown))
 }
 
 const BODY_BYTES_SHOWN_MAX: usize = 100;
@@ -126,7 +127,7 @@ mod tests {
     use super::*;
 
     fn append_of(status: u16, body: &str) -> Outcome {
-        append(status, body.as_bytes()).expect("no breach")
+        append(status, body.as_bytes()).expect("a valid response")
     }
 
     #[test]
@@ -163,7 +164,7 @@ mod tests {
             (408, "request_timeout"),
             (504, "upstream_timeout"),
             (500, "rate_limited"),
-            (400, "unheard_of"),
+            (400, "no_such_code"),
         ] {
             assert!(!definite(status, code), "{status} {code}");
         }
@@ -172,7 +173,7 @@ mod tests {
 
     #[test]
     fn reads_end_at_the_tail() {
-        let page_of = |status, body: &[u8]| page(status, body).expect("no breach");
+        let page_of = |status, body: &[u8]| page(status, body).expect("a valid response");
         let record = b"\x0a\x07\x08\x02\x10\x09\x22\x01a";
         let seen = Seen { seq_num: 2, timestamp: 9, body: BodyHash::of(b"a") };
         assert_eq!(page_of(200, record), Page::Records(vec![seen]));

@@ -1,4 +1,4 @@
-//! One operation on one stream: sent, waited for and recorded.
+//! Executes one operation on one stream and converts the response into a history outcome.
 
 use api::AppendConditions;
 use api::proto::AppendRecord;
@@ -9,7 +9,7 @@ use super::answer::{self, Breach, Page};
 use super::plan::{Batch, Plan};
 use super::wire::Wire;
 
-/// What came of an operation, and whether the server gave any answer.
+/// The outcome of an operation, and whether the server gave a definite response.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) outcome: Outcome,
@@ -22,13 +22,13 @@ impl Done {
         Self { outcome, was_answered: true, breach: None }
     }
 
-    /// No answer, or none that can be understood.
+    /// Creates the result for a missing, indefinite or unparseable response.
     fn lost(outcome: Outcome, breach: Option<Breach>) -> Self {
         Self { outcome, was_answered: false, breach }
     }
 }
 
-/// The operation as the history knows it.
+/// Returns the operation as it is recorded in the history.
 pub(super) fn call(plan: &Plan) -> Call {
     match plan {
         Plan::Append(batch) => Call::Append(batch.recorded()),
@@ -37,7 +37,7 @@ pub(super) fn call(plan: &Plan) -> Call {
     }
 }
 
-/// Carries out a plan. The wire must be connected.
+/// Executes an operation. The client must be connected.
 pub(super) async fn carry_out(wire: &mut Wire, stream: &str, plan: &Plan, records_max: usize) -> Done {
     match plan {
         Plan::Append(batch) => append(wire, stream, batch).await,
@@ -50,7 +50,7 @@ async fn append(wire: &mut Wire, stream: &str, batch: &Batch) -> Done {
     let conditions = AppendConditions {
         match_seq_num: batch.match_seq_num,
         fencing_token: batch.fencing_token.as_deref().map(|token| {
-            FencingToken::try_from(token).expect("our own tokens are short, and so are those the server took")
+            FencingToken::try_from(token).expect("generated tokens and tokens that the server accepted are short")
         }),
     };
     let command: &[(&[u8], &[u8])] = &[(b"", b"fence")];
@@ -84,8 +84,8 @@ async fn check_tail(wire: &mut Wire, stream: &str) -> Done {
     }
 }
 
-/// Reads page by page until the server says that this is the tail, or until there are `records_max` records. What is
-/// written stays as it is, so the pages together are as good as one read at the moment of the last.
+/// Reads page by page until the tail or `records_max` records. Records are immutable, so the pages together are
+/// equivalent to one read at the time of the last page.
 async fn read(wire: &mut Wire, stream: &str, from: u64, records_max: usize) -> Done {
     let mut answer = ReadAnswer::default();
     let mut next = from;
@@ -96,7 +96,8 @@ async fn read(wire: &mut Wire, stream: &str, from: u64, records_max: usize) -> D
         };
         match answer::page(status, &body) {
             Ok(Page::Records(records)) => match records.last() {
-                // A number that does not move on is for the checker to object to; here it only must not go on for ever.
+                // The checker reports a sequence number that does not advance. Here it only must not cause an endless
+                // loop.
                 Some(last) if last.seq_num >= next => {
                     next = last.seq_num.saturating_add(1);
                     answer.records.extend(records);
@@ -105,7 +106,7 @@ async fn read(wire: &mut Wire, stream: &str, from: u64, records_max: usize) -> D
                     answer.records.extend(records);
                     break;
                 }
-                // Nothing though not at the tail: that would be all there is, and the checker shall see it so.
+                // An empty page implies that there are no more records, so report this position as the tail.
                 None => {
                     answer.tail = Some(next);
                     break;
@@ -122,7 +123,7 @@ async fn read(wire: &mut Wire, stream: &str, from: u64, records_max: usize) -> D
     Done::answered(Outcome::Read(answer))
 }
 
-/// What a read came to that was cut off: pages that came before count.
+/// Returns the outcome of an interrupted read, which keeps the pages already received.
 fn seen(answer: ReadAnswer) -> Outcome {
     if answer.records.is_empty() { Outcome::Failed } else { Outcome::Read(answer) }
 }

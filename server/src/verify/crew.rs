@@ -1,4 +1,4 @@
-//! The clients: they share the streams, the history and a guess of what each stream holds.
+//! The concurrent clients of a run. They share the streams, the history and an estimate of each stream's state.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -13,18 +13,18 @@ use super::client::{self, Done};
 use super::plan::{self, Dice, Guess, Plan};
 use super::wire::{Access, Wire};
 
-/// What clients saw that is not part of the history.
+/// Observations that are not part of the history.
 #[derive(Debug)]
 pub(super) struct Notes {
-    /// The longest time in which no client got an answer.
+    /// The longest period in which no client received a response.
     pub(super) outage_max: Duration,
-    /// Answers that break the protocol; the first few.
+    /// The first few responses that violated the protocol.
     pub(super) breaches: Vec<String>,
-    /// Why the run ended before its time, in words.
+    /// The reason that the run ended early, if it did.
     pub(super) ended_early: Option<&'static str>,
 }
 
-/// All clients together.
+/// The workload of all clients.
 #[derive(Debug)]
 pub(super) struct Crew(Rc<Shared>);
 
@@ -37,7 +37,7 @@ struct Shared {
     is_over: Cell<bool>,
     over: Notify,
     history: RefCell<History>,
-    /// One for each stream.
+    /// One estimate per stream.
     guesses: RefCell<Vec<Guess>>,
     answered_at: Cell<Instant>,
     notes: RefCell<Notes>,
@@ -63,8 +63,8 @@ impl Crew {
         }))
     }
 
-    /// Lets `count` clients work until the time is over, a bound is reached or the user interrupts. A second interrupt ends
-    /// the process.
+    /// Runs `count` clients until the duration expires, a limit is reached or the user interrupts. A second interrupt
+    /// exits the process.
     pub(super) async fn work(&self, access: &Rc<Access>, count: u64, seed: u64, duration: Duration) {
         self.0.answered_at.set(Instant::now());
         let mut clients = JoinSet::new();
@@ -85,7 +85,7 @@ impl Crew {
             }
         }
         self.0.is_over.set(true);
-        // Each ends after the answer it waits for, which takes some seconds at most.
+        // Each client finishes its current request, which takes a few seconds at most.
         while let Some(ended) = clients.join_next().await {
             if let Err(error) = ended {
                 std::panic::resume_unwind(error.into_panic());
@@ -94,10 +94,10 @@ impl Crew {
         self.0.note_outage();
     }
 
-    /// Reads each stream from the first record to the tail, as `client`.
+    /// Reads every stream from its first record to its tail, and records the reads under the ID `client`.
     ///
     /// # Errors
-    /// When a stream cannot be read for a long time; in words.
+    /// Fails if a stream stays unreadable for too long.
     pub(super) async fn read_everything(&self, access: &Rc<Access>, client: u64) -> Result<(), String> {
         let mut wire = Wire::new(Rc::clone(access));
         for stream in &self.0.streams {
@@ -111,7 +111,7 @@ impl Crew {
                     }
                 }
                 if Instant::now() > deadline {
-                    return Err(format!("stream {stream} gives no answer"));
+                    return Err(format!("no response for stream {stream}"));
                 }
                 tokio::time::sleep(PAUSE_MAX).await;
             }
@@ -119,7 +119,7 @@ impl Crew {
         Ok(())
     }
 
-    /// What was recorded.
+    /// Returns the recorded history and observations.
     pub(super) fn finish(self) -> (History, Notes) {
         let notes = Notes {
             outage_max: self.0.notes.borrow().outage_max,
@@ -130,7 +130,7 @@ impl Crew {
     }
 }
 
-/// The life of one client.
+/// Runs one client until the run ends.
 async fn work(shared: Rc<Shared>, mut wire: Wire, mut dice: Dice, client: u64) {
     let mut pause = PAUSE_MIN;
     for number in 0.. {
@@ -138,7 +138,7 @@ async fn work(shared: Rc<Shared>, mut wire: Wire, mut dice: Dice, client: u64) {
             return;
         }
         if wire.connect().await.is_err() {
-            // Nothing has left this client: there is nothing to record.
+            // No request was sent, so there is nothing to record.
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
             continue;
@@ -155,16 +155,16 @@ async fn work(shared: Rc<Shared>, mut wire: Wire, mut dice: Dice, client: u64) {
         }
         shared.operations.set(shared.operations.get() + 1);
         if shared.operations.get() >= shared.operations_max {
-            shared.end_early("as many operations as --operations-max allows");
+            shared.end_early("reached --operations-max");
         }
         if shared.records_read.get() >= RECORDS_READ_MAX {
-            shared.end_early("as many records were read as are held in memory");
+            shared.end_early("reached the limit on read records held in memory");
         }
     }
 }
 
 impl Shared {
-    /// Carries out an operation and records its start and finish.
+    /// Executes an operation and records its start and finish in the history.
     async fn recorded(&self, wire: &mut Wire, stream: &str, plan: &Plan, client: u64, records_max: usize) -> Done {
         let call: Call = client::call(plan);
         let op = self.history.borrow_mut().stream(stream).start(client, call);
@@ -185,7 +185,7 @@ impl Shared {
         done
     }
 
-    /// An answer ends an outage, if there was one.
+    /// Records a response, which ends the current outage, if any.
     fn note_outage(&self) {
         let now = Instant::now();
         let outage = now - self.answered_at.replace(now);
@@ -193,7 +193,8 @@ impl Shared {
         *longest = outage.max(*longest);
     }
 
-    /// Guesses the tail and the token from an answer. A wrong guess costs a refused condition, which is worth a test too.
+    /// Updates the estimated tail and fencing token from an outcome. A wrong estimate causes a failed condition, which
+    /// is also worth testing.
     fn learn(&self, index: usize, plan: &Plan, outcome: &Outcome) {
         let guess = &mut self.guesses.borrow_mut()[index];
         match outcome {
@@ -211,7 +212,7 @@ impl Shared {
             Outcome::Refused(Refusal::FencingTokenMismatch { actual }) if FencingToken::try_from(&**actual).is_ok() => {
                 guess.token.clone_from(actual);
             }
-            // No token that a client can have set.
+            // Ignore a token that no client could have set.
             Outcome::Refused(Refusal::FencingTokenMismatch { .. }) => {}
             Outcome::Refused(Refusal::Other(_)) | Outcome::Unknown | Outcome::Failed => {}
         }
@@ -224,17 +225,17 @@ impl Shared {
     }
 }
 
-/// Pauses after failures double from here.
+/// Initial backoff after a failure. It doubles after each failed connection attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Pauses after failures are never longer, so that an outage is seen to end soon after it did.
+/// Maximum backoff. It is short, so that the end of an outage is measured accurately.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// How long a stream may be unreadable at the end.
+/// Time for which a stream may be unreadable during the final read.
 const FINAL_READ_MAX: Duration = Duration::from_secs(30);
-/// A read that has so many records ends there; the final one does not.
+/// Maximum records per read, except for the final read.
 const READ_RECORDS_MAX: usize = 10_000;
-/// Records of all reads together, at 24 bytes each; the run ends early when there are more.
+/// Maximum records of all reads together, at 24 bytes each. The run ends early at this limit.
 const RECORDS_READ_MAX: usize = 16_000_000;
-/// Further broken answers are not kept: one is enough for the verdict.
+/// Maximum protocol violations that are retained. One is enough for the verdict.
 const BREACHES_MAX: usize = 5;
-/// Like a shell's for SIGINT.
+/// The exit status that shells use for SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;

@@ -1,13 +1,13 @@
-//! What a client does next: drawn by chance from a seed, with a guess of the stream's tail and token.
+//! Generates random operations from a seed and an estimate of the stream's tail and fencing token.
 
 use sim::history::{Append, BodyHash};
 
-/// Numbers from a seed (SplitMix64).
+/// A seeded pseudo-random number generator (SplitMix64).
 #[derive(Debug)]
 pub(super) struct Dice(u64);
 
 impl Dice {
-    /// Dice of one client; those of different clients differ.
+    /// Creates the generator of one client. Each client gets a different sequence.
     pub(super) fn new(seed: u64, client: u64) -> Self {
         let mut dice = Self(seed ^ client.wrapping_mul(0xd1b5_4a32_d192_ed03));
         dice.next();
@@ -22,7 +22,7 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number below `end`, which must not be 0.
+    /// Returns a number below `end`, which must not be 0.
     pub(super) fn below(&mut self, end: u64) -> u64 {
         self.next() % end
     }
@@ -32,36 +32,36 @@ impl Dice {
     }
 }
 
-/// What the clients believe of a stream, from the last answer about it.
+/// The clients' estimate of a stream's state, from the latest response about it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Guess {
     pub(super) tail: u64,
     pub(super) token: String,
 }
 
-/// The next operation.
+/// An operation that a client is about to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Plan {
     Append(Batch),
-    /// From there to the tail.
+    /// Read from this sequence number to the tail.
     Read {
         from: u64,
     },
     CheckTail,
 }
 
-/// An append as it will be sent.
+/// The contents and conditions of a planned append.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Batch {
     pub(super) bodies: Vec<Vec<u8>>,
     pub(super) match_seq_num: Option<u64>,
     pub(super) fencing_token: Option<String>,
-    /// The batch is one fence command, whose body is the token.
+    /// True if the batch is a single fence command, whose body is the token.
     pub(super) is_fence: bool,
 }
 
 impl Batch {
-    /// The batch as the history knows it.
+    /// Returns the batch as it is recorded in the history.
     pub(super) fn recorded(&self) -> Append {
         let token = self.is_fence.then(|| self.bodies.first().map(|body| String::from_utf8_lossy(body).into_owned()));
         Append {
@@ -74,12 +74,12 @@ impl Batch {
     }
 }
 
-/// Draws operation `number` of `client`. Bodies and tokens differ between all operations.
+/// Generates operation `number` of `client`. Bodies and tokens are unique across all operations.
 pub(super) fn draw(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Plan {
     match dice.below(20) {
         0..5 => Plan::CheckTail,
         5 if guess.tail <= WHOLE_READ_RECORDS_MAX => Plan::Read { from: 0 },
-        // One beyond the tail at most.
+        // Start at most one record beyond the tail.
         5..11 => Plan::Read { from: guess.tail.saturating_add(2).saturating_sub(1 + dice.below(READ_BACK_RECORDS)) },
         11 => Plan::Append(fence(dice, guess, client, number)),
         _ => Plan::Append(batch(dice, guess, client, number)),
@@ -122,16 +122,16 @@ fn fence(dice: &mut Dice, guess: &Guess, client: u64, number: u64) -> Batch {
     batch
 }
 
-/// The token that should be in force, and at times one that nobody ever set. The empty one is not asked for: the model of
-/// s2-porcupine has none.
+/// Returns the estimated fencing token, or occasionally one that was never set. Never returns the empty token, which
+/// the s2-porcupine model does not support.
 fn demanded_token(dice: &mut Dice, guess: &Guess) -> String {
-    if guess.token.is_empty() || dice.one_in(8) { "nobody set this".to_owned() } else { guess.token.clone() }
+    if guess.token.is_empty() || dice.one_in(8) { "never set".to_owned() } else { guess.token.clone() }
 }
 
-/// Longer streams are read from their beginning only at the end of a run.
+/// Streams longer than this are read from the start only in the final read.
 const WHOLE_READ_RECORDS_MAX: u64 = 3000;
 
-/// How far before the tail other reads begin at most.
+/// Maximum distance before the tail at which other reads start, in records.
 const READ_BACK_RECORDS: u64 = 30;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The report of a run, for people.
+//! The human-readable report of a verification run.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -8,7 +8,7 @@ use sim::history::{Append, Call, History, Op, Outcome, Refusal, Summary, Violati
 
 use super::crew::Notes;
 
-/// Operations by kind and outcome, what was seen, and the verdict.
+/// Formats the operation counts by kind and outcome, the observations and the verdict.
 pub(super) fn report(
     history: &History,
     notes: &Notes,
@@ -16,7 +16,7 @@ pub(super) fn report(
     ran: Duration,
 ) -> String {
     let mut out = String::new();
-    write_report(&mut out, history, notes, verdict, ran).expect("memory");
+    write_report(&mut out, history, notes, verdict, ran).expect("writing to a String cannot fail");
     out
 }
 
@@ -46,7 +46,7 @@ fn write_report(
     let operations: u64 = kinds.values().flatten().sum();
     writeln!(
         out,
-        "{operations} operations in {:.1} s; longest time without an answer {:.2} s",
+        "{operations} operations in {:.1} s; longest time without a response {:.2} s",
         ran.as_secs_f64(),
         notes.outage_max.as_secs_f64()
     )?;
@@ -54,7 +54,7 @@ fn write_report(
         writeln!(out, "ended early: {why}")?;
     }
     for breach in &notes.breaches {
-        writeln!(out, "BROKEN ANSWER: {breach}")?;
+        writeln!(out, "PROTOCOL VIOLATION: {breach}")?;
     }
     match verdict {
         Ok(summary) => {
@@ -62,12 +62,13 @@ fn write_report(
             let streams = history.streams().count();
             writeln!(
                 out,
-                "{} records in {streams} streams, {} read; of {} appends without an answer {found} are there",
+                "{} records in {streams} streams, {} read; of {} appends with an unknown outcome, {found} were \
+                 applied",
                 summary.records,
                 summary.records_read,
                 found + unseen
             )?;
-            let sound = if notes.breaches.is_empty() { "consistent" } else { "NOT CONSISTENT: broken answers" };
+            let sound = if notes.breaches.is_empty() { "consistent" } else { "NOT CONSISTENT: protocol violations" };
             writeln!(out, "verdict: {sound}")
         }
         Err((stream, violation)) => writeln!(out, "verdict: NOT CONSISTENT: stream {stream}\n{violation}"),
@@ -108,9 +109,10 @@ impl Kind {
     }
 }
 
-const OUTCOMES: [&str; 4] = ["ok", "condition", "refused", "nobody knows"];
+const OUTCOMES: [&str; 4] = ["ok", "condition", "rejected", "unknown"];
 
-/// Where an operation counts in [`OUTCOMES`]. A read without an answer counts with the refused: it did nothing.
+/// Returns the column of an operation in [`OUTCOMES`]. A read without a response counts as rejected, because it had no
+/// effect.
 fn column(op: &Op) -> usize {
     match op.outcome() {
         Some(Outcome::Appended(_) | Outcome::Read(_) | Outcome::Tail(_)) => 0,
@@ -149,15 +151,15 @@ mod tests {
         let text = printed(&history(), &notes(&[]));
         let row = text.lines().nth(1).expect("a row").split_whitespace().collect::<Vec<_>>();
         assert_eq!(row, ["append", "1", "0", "0", "1"]);
-        assert!(text.contains("2 operations in 2.0 s; longest time without an answer 1.25 s"), "{text}");
-        assert!(text.contains("1 records in 1 streams, 0 read; of 1 appends without an answer 0 are there"), "{text}");
+        assert!(text.contains("2 operations in 2.0 s; longest time without a response 1.25 s"), "{text}");
+        assert!(text.contains("1 records in 1 streams, 0 read; of 1 appends with an unknown outcome, 0 were applied"), "{text}");
         assert!(text.ends_with("verdict: consistent\n"), "{text}");
     }
 
     #[test]
     fn what_is_wrong_ends_the_report() {
-        let text = printed(&history(), &notes(&["status 200 without an ack in it"]));
-        assert!(text.ends_with("verdict: NOT CONSISTENT: broken answers\n"), "{text}");
+        let text = printed(&history(), &notes(&["status 200, but the body does not contain an ack"]));
+        assert!(text.ends_with("verdict: NOT CONSISTENT: protocol violations\n"), "{text}");
         let mut lied = history();
         let op = lied.stream("s").start(2, Call::CheckTail);
         lied.stream("s").finish(op, Outcome::Tail(0));

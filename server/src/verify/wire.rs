@@ -1,4 +1,4 @@
-//! Requests on one connection that is opened anew when it has to be.
+//! A minimal HTTP/1.1 client that reconnects when necessary.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use benches::{ClientError, Connection, Endpoint};
 use bytes::Bytes;
 
-/// Where the server is and who we are.
+/// The server to verify, with the basin and credentials to use.
 #[derive(Debug)]
 pub(super) struct Access {
     pub(super) endpoint: Endpoint,
@@ -14,15 +14,15 @@ pub(super) struct Access {
     pub(super) token: Option<String>,
 }
 
-/// A client's connection; one request at a time.
+/// One client's connection. It sends one request at a time.
 #[derive(Debug)]
 pub(super) struct Wire {
     access: Rc<Access>,
-    /// `None` after a failure: nobody knows what is still to come on the old one.
+    /// `None` after a failure, because the old connection may still deliver a late response.
     connection: Option<Connection>,
 }
 
-/// Status and body of an answer.
+/// The status and body of a response.
 pub(super) type Answer = (u16, Bytes);
 
 impl Wire {
@@ -30,7 +30,7 @@ impl Wire {
         Self { access, connection: None }
     }
 
-    /// Opens a connection if there is none. When this fails, nothing has left this client.
+    /// Connects unless already connected. If this fails, no request has been sent.
     pub(super) async fn connect(&mut self) -> Result<(), ClientError> {
         if self.connection.is_none() {
             let opened = tokio::time::timeout(ANSWER_MAX, Connection::open(&self.access.endpoint)).await;
@@ -39,8 +39,10 @@ impl Wire {
         Ok(())
     }
 
-    /// Sends a request and waits for its answer. After an error nobody knows what became of it, unless it came from
-    /// connecting: so who needs to know calls [`Self::connect`] first.
+    /// Sends a request and waits for its response.
+    ///
+    /// After an error the outcome is unknown, unless the connection attempt failed. To distinguish the two, call
+    /// [`Self::connect`] first.
     pub(super) async fn ask(
         &mut self,
         method: &str,
@@ -75,8 +77,8 @@ impl Wire {
 }
 
 fn timed_out() -> ClientError {
-    ClientError::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, "no answer in time"))
+    ClientError::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, "timed out waiting for the response"))
 }
 
-/// An answer that takes longer counts as lost.
+/// A response that takes longer than this counts as lost.
 const ANSWER_MAX: Duration = Duration::from_secs(10);

@@ -1,4 +1,4 @@
-//! What clients have asked of leases, beside the fences that go with it: whose a renewal in a log is, and what came of it.
+//! Tracking of in-flight lease requests, used to match each lease record in a log to the request that wrote it.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +8,31 @@ use model::{BasinId, StreamName};
 
 use crate::payload::Attempt;
 
-/// What is asked.
+/// A lease operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LeaseAsk {
-    /// To have it, with this token.
+    /// Acquire the lease with this token.
     Acquire { holder: LeaseHolder, duration: LeaseDuration, token: String },
-    /// To have it for longer.
+    /// Extend the lease.
     Renew { token: String, duration: Option<LeaseDuration> },
-    /// To give it back.
+    /// Release the lease.
     Release { token: String },
-    /// To know who has it.
+    /// Query the current holder.
     Inspect,
 }
 
-/// One such request.
+/// An in-flight lease request.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseSent {
-    /// Its basin's incarnation.
+    /// Incarnation of the target basin.
     pub basin: BasinId,
-    /// Its stream.
+    /// Target stream.
     pub stream: StreamName,
-    /// What it wants.
+    /// Requested operation.
     pub ask: LeaseAsk,
-    /// When its client sent it, on the shard's monotonic clock.
+    /// Send time in microseconds, on the shard's monotonic clock.
     pub sent_us: u64,
-    /// The lease in the log that it made: who, for how long, which generation.
+    /// The lease and generation that this request wrote to the log.
     pub put: Option<(Held, u64)>,
 }
 
@@ -49,24 +49,24 @@ impl LeaseSent {
     }
 }
 
-/// All that are not answered.
+/// All lease requests that have no reply yet.
 #[derive(Debug, Default)]
 pub(crate) struct Leases(BTreeMap<Attempt, LeaseSent>);
 
 impl Leases {
-    /// It leaves its client.
+    /// Records that a client sent a request.
     pub(crate) fn send(&mut self, attempt: Attempt, sent: LeaseSent) {
         self.0.insert(attempt, sent);
     }
 
-    /// One that is not answered.
+    /// Returns a request that has no reply yet.
     #[must_use]
     pub(crate) fn get(&self, attempt: Attempt) -> Option<&LeaseSent> {
         self.0.get(&attempt)
     }
 
-    /// The first that may have renewed the lease with this token, which was held for `from`, for `to`, and is not in a log.
-    /// One that names no duration keeps the one that there is.
+    /// Finds the first unlogged request that could have renewed the lease with `token` from duration `from` to `to`. A
+    /// request without a duration keeps the current duration.
     #[must_use]
     pub(crate) fn of_renewal(
         &self,
@@ -82,14 +82,14 @@ impl Leases {
         self.0.iter().find(|(_, sent)| is_it(sent)).map(|(attempt, _)| *attempt)
     }
 
-    /// The lease that it made was found in a log.
+    /// Records that the request's lease was found in a log.
     pub(crate) fn found(&mut self, attempt: Attempt, held: Held, generation: u64) {
         let sent = self.0.get_mut(&attempt).expect("just looked up");
         sent.put = Some((held, generation));
     }
 
-    /// It was answered. Of renewals that ask for the same the log does not say which is which: one that was found is as good
-    /// as another.
+    /// Removes a request that got its reply. The log does not distinguish identical renewals, so any logged one can
+    /// stand in for this one.
     pub(crate) fn settle(&mut self, attempt: Attempt) -> Option<LeaseSent> {
         let mut sent = self.0.remove(&attempt)?;
         if let (None, LeaseAsk::Renew { token, .. }) = (&sent.put, &sent.ask) {
@@ -104,7 +104,8 @@ impl Leases {
         Some(sent)
     }
 
-    /// It was refused; what it made all the same, if anything. A renewal in the log may as well be another's.
+    /// Removes a rejected request, and returns the lease that it wrote regardless, if any. A logged renewal is
+    /// reassigned to another matching request if there is one.
     pub(crate) fn refuse(&mut self, attempt: Attempt) -> Option<(Held, u64)> {
         let sent = self.0.remove(&attempt)?;
         let put = sent.put?;
@@ -142,11 +143,11 @@ mod tests {
         }
         let (at, other) = ((BasinId(1), &stream), 7000.try_into().expect("valid"));
         assert_eq!(leases.of_renewal(at, "other", held.duration, held.duration), None);
-        assert_eq!(leases.of_renewal(at, "t", other, held.duration), Some(2), "the first keeps what there is");
+        assert_eq!(leases.of_renewal(at, "t", other, held.duration), Some(2), "the first keeps the current duration");
         assert_eq!(leases.of_renewal(at, "t", held.duration, held.duration), Some(1));
         leases.found(1, held.clone(), 7);
-        assert_eq!(leases.settle(3).and_then(|sent| sent.put), None, "it asked for something else");
+        assert_eq!(leases.settle(3).and_then(|sent| sent.put), None, "it requested a different duration");
         assert_eq!(leases.settle(2).and_then(|sent| sent.put), Some((held, 7)));
-        assert_eq!(leases.settle(1).and_then(|sent| sent.put), None, "it was another's, then");
+        assert_eq!(leases.settle(1).and_then(|sent| sent.put), None, "the logged renewal was reassigned");
     }
 }

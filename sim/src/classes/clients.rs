@@ -1,4 +1,6 @@
-//! Clients, each with a front of its own: few names, so that streams of all classes follow each other under one while requests are on their way.
+//! Clients of the storage-class simulation, each with its own worker.
+//!
+//! They use few names, so streams of all classes succeed each other under one name while requests are in flight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,19 +18,19 @@ use super::owners::SeatId;
 use super::{Broken, CLIENTS, Classes, NODES, SHARDS, What};
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, Part};
 
-/// It does one thing at a time.
+/// A client that performs one operation at a time.
 #[derive(Default)]
 pub(super) struct Client {
-    /// By name.
+    /// Cached class group of each name.
     hints: BTreeMap<usize, GroupId>,
-    /// The stream that it has appended to last.
+    /// The stream that the client last appended to.
     stream: Option<(usize, GroupId, StreamId)>,
     session: Option<Session>,
-    /// Of what it has asked last.
+    /// Result of the client's last request.
     pub(super) answer: Option<Result<Reply, Failure>>,
 }
 
-/// Inputs go to one node, and do not wait for each other.
+/// An append session. Its inputs are pipelined to one node.
 struct Session {
     id: SessionId,
     seat: SeatId,
@@ -39,13 +41,13 @@ struct Session {
     failed: Option<Attempt>,
 }
 
-/// Something that a client wants of a name.
+/// A client operation on one name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Wish {
     pub(super) client: usize,
     pub(super) name: usize,
     pub(super) kind: Kind,
-    /// Its number among all that happens.
+    /// Logical start time, which also identifies the operation.
     begun: u64,
 }
 
@@ -53,7 +55,7 @@ pub(super) struct Wish {
 pub(super) enum Kind {
     Create(MeteredClass),
     Ensure(MeteredClass),
-    /// It may create a stream of this class.
+    /// An append that creates a missing stream in the given class, if any.
     Append(Option<MeteredClass>),
     Tail,
     Read(ReadStart),
@@ -61,11 +63,11 @@ pub(super) enum Kind {
     Delete,
 }
 
-/// Who waits for an answer.
+/// The party that waits for a reply.
 pub(super) enum Asker {
     Search(Wish, Box<Search>),
     Input(Wish),
-    /// The simulator's own client, for something that is about no stream.
+    /// The simulator's own client, for requests that do not address a stream.
     Own,
 }
 
@@ -110,7 +112,7 @@ impl Classes {
         self.send(Sending(Asker::Search(wish, Box::new(search)), op));
     }
 
-    /// Asks for something that is about no stream.
+    /// Sends a request that does not address a stream.
     pub(super) fn ask(&mut self, op: Op) {
         self.send(Sending(Asker::Own, op));
     }
@@ -127,14 +129,14 @@ impl Classes {
         Append { target, batch, match_seq_num: None, fencing_token: None, create: None, session: None, origin: None }
     }
 
-    /// The node that a front takes for the owner: now and then another one.
+    /// Returns the node that a worker believes to be the owner. The belief is sometimes wrong.
     fn way(&mut self, group: GroupId) -> SeatId {
         let errs = group.is_of_class() && self.has_faults && self.rng.one_in(4);
         if errs { SeatId { group, node: self.rng.below(NODES) } } else { self.owner_of(group) }
     }
 
     pub(super) fn send(&mut self, Sending(asker, op): Sending) {
-        let seat = self.way(op.group().expect("a group is asked"));
+        let seat = self.way(op.group().expect("the request addresses a group"));
         self.send_to(seat, Some(asker), op);
     }
 
@@ -152,9 +154,9 @@ impl Classes {
         true
     }
 
-    /// Its front takes its time to notice a failure, and to end the session.
+    /// Sends the session's next input. The worker is slow to notice a failure and end the session.
     fn send_input(&mut self, client: usize) {
-        let session = self.clients[client].session.as_mut().expect("it has one");
+        let session = self.clients[client].session.as_mut().expect("the client has a session");
         let (id, seat, (name, group, stream)) = (session.id, session.seat, session.stream);
         if session.unsent_count > 0 {
             session.unsent_count -= 1;
@@ -177,7 +179,8 @@ impl Classes {
         }
     }
 
-    /// A process has ended: its sessions send no more, and nobody knows what became of all that it was asked.
+    /// Handles the death of a process: its sessions stop sending, and its outstanding requests fail with an unknown
+    /// outcome.
     pub(super) fn lose_links(&mut self, seat: SeatId) {
         let sessions = self.clients.iter_mut().filter_map(|client| client.session.as_mut());
         sessions.filter(|session| session.seat == seat).for_each(|session| session.unsent_count = 0);
@@ -206,7 +209,7 @@ impl Classes {
         seat: SeatId,
         answer: Result<Reply, Failure>,
     ) -> Result<(), Broken> {
-        // The number of shards is being raised, for ever.
+        // Vary the shard count, as if it were always in the middle of being raised.
         let shards_count = u8::try_from(self.rng.between(1, SHARDS.into())).expect("few");
         let (pause_us, op) = match search.answered(answer, || shards_count) {
             Next::Ask(op) => (0, op),
@@ -221,7 +224,7 @@ impl Classes {
                 return self.fulfilled(wish, found.unwrap_or(search.target().group), answer);
             }
         };
-        self.trace(seat, "sends on", &wish);
+        self.trace(seat, "forwards", &wish);
         if self.has_faults && self.rng.one_in(25) {
             self.counts.abandoned += 1;
             self.think(wish.client);
@@ -233,17 +236,17 @@ impl Classes {
     }
 
     fn input_answered(&mut self, wish: Wish, answer: Result<Reply, Failure>) -> Result<(), Broken> {
-        let session = self.clients[wish.client].session.as_mut().expect("it ends behind its last answer");
+        let session = self.clients[wish.client].session.as_mut().expect("a session ends only after its last reply");
         session.open_count -= 1;
         let group = session.stream.1;
         match (&answer, session.failed) {
             (Ok(_), Some(failed)) if failed < wish.begun => {
-                return Err(format!("input {} of a session is appended behind {failed}, which has failed", wish.begun));
+                return Err(format!("input {} of a session was appended after input {failed} had failed", wish.begun));
             }
             (Err(_), None) => session.failed = Some(wish.begun),
             (Ok(_), _) | (Err(_), Some(_)) => {}
         }
-        // That its own stream is gone says nothing of the name.
+        // The deletion of the session's own stream implies nothing about the current state of the name.
         let answer = answer.map_err(|failure| match failure {
             Failure::Rejected(_) | Failure::Elsewhere(_) => Unavailable::SessionPoisoned.into(),
             Failure::Unavailable(_) | Failure::Corrupt(_) => failure,
@@ -251,7 +254,7 @@ impl Classes {
         self.fulfilled(wish, group, answer)
     }
 
-    /// Writes down what a client is told, and by which group.
+    /// Records the result that a client received and the group that returned it.
     fn fulfilled(&mut self, wish: Wish, group: GroupId, answer: Result<Reply, Failure>) -> Result<(), Broken> {
         let (during, client) = (wish.begun..self.number(), &mut self.clients[wish.client]);
         match (&answer, wish.kind) {
@@ -274,7 +277,7 @@ impl Classes {
     }
 }
 
-/// What an answer says of a name, if anything.
+/// Returns what a result reveals about the state of the name, if anything.
 fn deed_of(kind: Kind, answer: &Result<Reply, Failure>) -> Result<Option<Deed>, Broken> {
     Ok(Some(match (answer, kind) {
         (Ok(Reply::Stream(_, Provision::Created)), Kind::Create(class) | Kind::Ensure(class)) => Deed::Created(class),
@@ -298,7 +301,7 @@ fn deed_of(kind: Kind, answer: &Result<Reply, Failure>) -> Result<Option<Deed>, 
             Err(Failure::Unavailable(_) | Failure::Rejected(Rejected::BasinDeleting(_) | Rejected::BasinNotFound(_))),
             _,
         ) => return Ok(None),
-        (Ok(_) | Err(_), _) => return Err(format!("{kind:?} is answered {answer:?}")),
+        (Ok(_) | Err(_), _) => return Err(format!("unexpected reply to {kind:?}: {answer:?}")),
     }))
 }
 
@@ -317,9 +320,9 @@ pub(super) fn basin_name() -> BasinName {
 }
 
 pub(super) const NAMES_COUNT: usize = 7;
-/// So many of them are never deleted, and get long.
+/// Number of names whose streams are never deleted, and so grow long.
 const STAYING_COUNT: usize = 3;
 const CLASSES: [MeteredClass; 3] = [MeteredClass::Standard, MeteredClass::Express, MeteredClass::Native];
 const THINK_US: u64 = 30_000;
-/// Longer than it takes until a name that was deleted is free.
+/// Longer than the time until a deleted name becomes free.
 const STALL_US: u64 = 1_500_000;

@@ -1,4 +1,5 @@
-//! What the simulator itself asks for: the basin, and when faults have ended all that there is.
+//! Setup and final checks of the storage-class simulation: creates the basin, and reads everything back after faults
+//! end.
 
 use engine::event::{Op, ReadStart, Reply};
 use model::config::{BasinConfig, MeteredClass};
@@ -12,14 +13,14 @@ impl Classes {
         self.ask(Op::CreateBasin { basin: basin_name(), config: BasinConfig::default(), request_key: None });
         match self.await_answer()? {
             Ok(Reply::Basin(info, _)) => self.basin = info.id,
-            answer @ (Ok(_) | Err(_)) => return Err(format!("the basin is answered {answer:?}")),
+            answer @ (Ok(_) | Err(_)) => return Err(format!("unexpected reply to CreateBasin: {answer:?}")),
         }
         Ok(())
     }
 
-    /// All records are in the journals and the tier, and each stream has one claim.
+    /// Verifies that all records can be recovered from the journals and the tier, and that each stream has one claim.
     pub(super) fn prove_names(&mut self) -> Result<(), Broken> {
-        // That ends all tickets, too.
+        // Reopening also invalidates all outstanding create tokens.
         self.open_all()?;
         let (mut names_count, mut claims_count) = (0, 0);
         for name in 0..NAMES_COUNT {
@@ -32,23 +33,23 @@ impl Classes {
         self.go_on(CALM_US)?;
         let rows = self.rows()?;
         if rows != (names_count, claims_count) {
-            return Err(format!("of {names_count} streams {claims_count} are in classes, and shards have {rows:?}"));
+            return Err(format!("expected {names_count} streams, {claims_count} of them in classes, but the shards have {rows:?}"));
         }
         Ok(())
     }
 
-    /// The basin is deleted beside clients that know nothing of it.
+    /// Deletes the basin while clients keep using it, and verifies that nothing remains.
     pub(super) fn prove_deletion(&mut self) -> Result<(), Broken> {
         self.ask(Op::DeleteBasin { basin: basin_name() });
-        self.await_answer()?.map_err(|failure| format!("the basin is not deleted: {failure}"))?;
+        self.await_answer()?.map_err(|failure| format!("failed to delete the basin: {failure}"))?;
         self.storm(10_000_000)?;
         match self.rows()? {
             (0, 0) => self.make_basin(),
-            rows => Err(format!("a basin that was deleted leaves {rows:?} streams")),
+            rows => Err(format!("a deleted basin left {rows:?} streams behind")),
         }
     }
 
-    /// The class of a stream, if there is one.
+    /// Reads a stream to its end. Returns its class, or `None` if it does not exist.
     fn read_all(&mut self, name: usize) -> Result<Option<MeteredClass>, Broken> {
         let mut kind = Kind::Read(ReadStart::SeqNum(0));
         loop {
@@ -62,12 +63,12 @@ impl Classes {
                     return Ok(Some(MeteredClass::named(config.storage_class.as_deref().unwrap_or_default())));
                 }
                 Err(Failure::Rejected(Rejected::StreamNotFound(..))) => return Ok(None),
-                answer @ (Ok(_) | Err(_)) => return Err(format!("without faults s{name} is answered {answer:?}")),
+                answer @ (Ok(_) | Err(_)) => return Err(format!("unexpected reply for s{name} after faults ended: {answer:?}")),
             };
         }
     }
 
-    /// Streams that the shard of the names has, claims among them, and those of all classes.
+    /// Returns the number of streams in the name shard, including claims, and the number in all class shards.
     fn rows(&self) -> Result<(u64, u64), Broken> {
         let rows = |group| self.shard_of(group).map(|shard| shard.stats().streams_count);
         let of_classes = self.routes.classes().iter().map(|(group, _)| rows(*group)).sum::<Result<_, _>>()?;
@@ -82,6 +83,6 @@ impl Classes {
                 return Ok(answer);
             }
         }
-        Err("without faults a request is not answered".to_owned())
+        Err("a request got no reply although no fault is active".to_owned())
     }
 }

@@ -1,6 +1,7 @@
-//! Whether all that clients were told of a name is linearizable (Herlihy and Wing, 1990): the name is no stream, or one of some class and length.
+//! Linearizability checker for the operations on one stream name (Herlihy and Wing, 1990).
 //!
-//! It goes through a history once, with all states that the name may be in, each with those of the deeds under way that have taken effect by then.
+//! The model state is either no stream, or a stream with a class and a length. The checker makes one pass over the
+//! history and tracks every possible state, each with the set of concurrent operations that have already taken effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,15 +10,15 @@ use model::config::MeteredClass;
 
 use super::Broken;
 
-/// Deeds by name, each with the numbers of its beginning and its end.
+/// Observations by name, each with its logical start and end time.
 #[derive(Default)]
 pub(super) struct Names(BTreeMap<usize, Vec<(Range<u64>, Deed)>>);
 
-/// What a client was told. A batch is one record.
+/// The result of an operation as its client observed it. Each batch has one record.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Deed {
     Created(MeteredClass),
-    /// At this number.
+    /// A record was appended at this sequence number.
     Appended(u64),
     Deleted,
     Missing,
@@ -29,11 +30,11 @@ pub(super) enum Deed {
     MayDelete,
 }
 
-/// The class and the length of the stream, if there is one.
+/// Class and length of the stream, or `None` if it does not exist.
 type State = Option<(MeteredClass, u64)>;
 
 impl Deed {
-    /// What it makes of a state; `None` when it cannot happen in that.
+    /// Returns the state after this operation, or `None` if the operation is impossible in `state`.
     fn on(self, state: State) -> Option<State> {
         match (self, state) {
             (Self::Created(class) | Self::MayCreate(class), None) => Some(Some((class, 0))),
@@ -77,7 +78,8 @@ fn prove(deeds: &[(Range<u64>, Deed)]) -> Result<(), Broken> {
         let mut unseen: Vec<_> = worlds.iter().cloned().collect();
         while let Some((state, done)) = unseen.pop() {
             let undone = open.iter().filter(|other| !done.contains(*other));
-            // Of those that are alike and may have happened, the one that ends first stands for all: else their sets are beyond counting.
+            // Among equivalent indefinite operations, try only the one that ends first. Otherwise the number of subsets
+            // explodes.
             for other in
                 undone.clone().filter(|other| !undone.clone().any(|rival| is_before(&deeds[*rival], &deeds[**other])))
             {
@@ -93,7 +95,7 @@ fn prove(deeds: &[(Range<u64>, Deed)]) -> Result<(), Broken> {
         };
         worlds = worlds.into_iter().filter_map(lives).collect();
         if worlds.is_empty() {
-            return Err(format!("a client is told {deed:?} during {during:?}, when it is one of {states:?}"));
+            return Err(format!("a client observed {deed:?} during {during:?}, but the possible states are {states:?}"));
         }
     }
     Ok(())

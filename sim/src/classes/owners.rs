@@ -1,4 +1,6 @@
-//! Nodes that own shards of classes, or believe so, and their journals: what `engine::driver::class` does with threads and files.
+//! Simulated owners of class shards, including fenced ones, and their journals.
+//!
+//! This models what `engine::driver::class` does with threads and files.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,7 +14,7 @@ use super::{Broken, Classes, NAMES, NODES, What};
 use crate::cluster::{SEGMENT_BYTES, small_shard};
 use crate::disk::{Disk, Work, WorkId};
 
-/// A node's part in a shard.
+/// Identifies one node's instance of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SeatId {
     pub(super) group: GroupId,
@@ -26,63 +28,63 @@ impl fmt::Display for SeatId {
 }
 
 pub(super) struct Journal {
-    /// The node that is to have it.
+    /// The node that should own the shard.
     pub(super) owner: u64,
-    /// Of whoever has opened it last.
+    /// Epoch of the owner that opened the journal last.
     epoch: u64,
-    /// As they are committed.
+    /// Committed contents of the journal.
     files: Disk,
 }
 
 pub(super) struct Seat {
-    /// It outlives shards, though not the process.
+    /// Tracker of in-flight requests. It outlives a shard, but not the process.
     asked: Asked,
-    /// Requests that have come, in order.
+    /// Received requests, in order.
     lane: VecDeque<Request>,
     life: Option<Life>,
     paused_until_us: u64,
 }
 
-/// A shard from its recovery to its end.
+/// One incarnation of a shard, from recovery until it closes.
 struct Life {
     epoch: u64,
     shard: Shard,
-    /// Copies.
+    /// Local copy of the journal's files.
     disk: Disk,
     is_ready: bool,
-    /// For the next object of the journal,
+    /// Writes for the next journal object.
     writes: Vec<(WorkId, Work)>,
-    /// and for some later one: files that are stored whole.
+    /// Whole-file uploads, which are committed with some later object.
     puts: Vec<(WorkId, Work)>,
     wants_confirmation: bool,
     is_committing: bool,
     timer_us: Option<u64>,
 }
 
-/// What happens at a seat.
+/// An event at one owner.
 pub(super) enum Happening {
-    /// It looks at its lane.
+    /// The owner polls its request queue.
     Look,
-    /// It takes the journal over, if it is to have that.
+    /// The owner takes over the journal if the shard is assigned to it.
     Open,
     Message(GroupId, GroupMessage),
-    /// To the life of this epoch.
+    /// An event for the incarnation with this epoch.
     Own(u64, Own),
 }
 
 pub(super) enum Own {
-    /// An object gets to the buckets, or does not.
+    /// A journal object reaches the buckets, unless the owner has been fenced.
     Commit(Vec<(WorkId, Work)>, Confirms),
-    /// It hears that it has.
+    /// The owner learns that the object was committed.
     Committed(Vec<WorkId>, Confirms),
     DiskEnd(WorkId),
     Timer(u64),
     Resumed,
-    /// It hears that another node is to have the class.
+    /// The owner learns that the shard is assigned to another node.
     Deposed,
 }
 
-/// Whether answers wait for a round.
+/// True if replies are waiting for this round to confirm ownership.
 type Confirms = bool;
 
 impl Journal {
@@ -98,18 +100,18 @@ impl Seat {
 }
 
 impl Classes {
-    /// Where a shard is to be.
+    /// Returns the owner to which a shard is assigned.
     pub(super) fn owner_of(&self, group: GroupId) -> SeatId {
         if group.is_of_class() { SeatId { group, node: self.journals[&group].owner } } else { NAMES }
     }
 
-    /// The shard there.
+    /// Returns the shard that runs at the assigned owner.
     pub(super) fn shard_of(&self, group: GroupId) -> Result<&Shard, Broken> {
         let id = self.owner_of(group);
-        self.seats[&id].life.as_ref().map(|life| &life.shard).ok_or_else(|| format!("{id} does not come back"))
+        self.seats[&id].life.as_ref().map(|life| &life.shard).ok_or_else(|| format!("{id} did not restart"))
     }
 
-    /// Each shard begins anew, from its journal alone.
+    /// Restarts every shard from its journal alone.
     pub(super) fn open_all(&mut self) -> Result<(), Broken> {
         for id in self.seats.keys().copied().collect::<Vec<_>>() {
             self.end_life(id);
@@ -130,7 +132,7 @@ impl Classes {
         match self.rng.below(6) {
             0 => self.kill(id),
             1 => self.seat(id).paused_until_us = self.now_us + for_us,
-            // Its buckets are away.
+            // The owner loses access to its buckets.
             2 => self.end_life(id),
             _ if id != NAMES && node != id.node => {
                 if let Some(epoch) = self.seat(id).life.as_ref().map(|life| life.epoch) {
@@ -144,15 +146,15 @@ impl Classes {
     }
 
     fn seat(&mut self, id: SeatId) -> &mut Seat {
-        self.seats.get_mut(&id).expect("each node has one for each shard")
+        self.seats.get_mut(&id).expect("every node has an entry for every shard")
     }
 
     fn journal(&mut self, id: SeatId) -> &mut Journal {
-        self.journals.get_mut(&id.group).expect("each shard has one")
+        self.journals.get_mut(&id.group).expect("every shard has a journal")
     }
 
     fn life(&mut self, id: SeatId) -> &mut Life {
-        self.seat(id).life.as_mut().expect("it lives")
+        self.seat(id).life.as_mut().expect("the shard is open")
     }
 
     fn kill(&mut self, id: SeatId) {
@@ -162,9 +164,9 @@ impl Classes {
         self.end_life(id);
     }
 
-    /// All that is open is answered, and the journal is opened again if it is this node's.
+    /// Closes the shard and fails its outstanding requests. The node reopens the journal if it is still the owner.
     fn end_life(&mut self, id: SeatId) {
-        self.trace(id, "ends", &());
+        self.trace(id, "closes", &());
         let seat = self.seat(id);
         seat.life = None;
         seat.asked.give_up(&Unavailable::TierAway, &Unavailable::TierLate);
@@ -212,7 +214,7 @@ impl Classes {
         };
         let (now, journal) = (self.now(id.node), self.journal(id));
         journal.epoch += 1;
-        // Of a file that was on its way nothing is there.
+        // An incomplete file upload leaves nothing behind.
         journal.files.forget();
         let (mut shard, recovered) = Shard::recover(config, &journal.files).map_err(|error| error.text)?;
         journal.files.keep_tables(None, &recovered.tables);
@@ -272,7 +274,7 @@ impl Classes {
 
     fn step(&mut self, id: SeatId, event: Event, effects: &mut Effects) {
         if !matches!(event, Event::BurstEnd) {
-            self.trace(id, "hears", &event);
+            self.trace(id, "receives", &event);
         }
         let (now, life) = (self.now(id.node), self.life(id));
         life.is_ready |= matches!(event, Event::ExtentDurable { .. });
@@ -281,7 +283,7 @@ impl Classes {
 
     fn end_work(&mut self, id: SeatId, work: WorkId, effects: &mut Effects) {
         let mishap = (self.has_faults && self.rng.one_in(20)).then(|| self.rng.percent(50));
-        let disk = &mut self.seats.get_mut(&id).and_then(|seat| seat.life.as_mut()).expect("it lives").disk;
+        let disk = &mut self.seats.get_mut(&id).and_then(|seat| seat.life.as_mut()).expect("the shard is open").disk;
         if let Some(event) = disk.finish(work).and_then(|ended| disk.told(ended, &mut self.tier, mishap)) {
             self.step(id, event, effects);
         }
@@ -293,7 +295,7 @@ impl Classes {
     }
 
     fn carry(&mut self, id: SeatId, effect: Effect) {
-        self.trace(id, "does", &effect);
+        self.trace(id, "emits", &effect);
         match Work::of(effect) {
             Ok(Work::Tier(TierJob::Know(group, change))) => self.life(id).disk.known.apply(group, change),
             Ok(work) => self.begin(id, work),
@@ -310,7 +312,7 @@ impl Classes {
                     self.soon(after_us, What::At(seat, Happening::Message(to, message.clone())));
                 }
             }
-            // No front here looks at basins.
+            // Simulated workers do not use published basins.
             Err(_) => {}
         }
     }
@@ -325,7 +327,7 @@ impl Classes {
         }
     }
 
-    /// One round at a time.
+    /// Starts a journal commit unless one is in flight.
     fn begin_commit(&mut self, id: SeatId) {
         let (after_us, are_put) = (self.rng.after(ROUND_US), self.rng.one_in(3));
         let Seat { asked, life: Some(life), .. } = self.seat(id) else { return };
@@ -354,18 +356,18 @@ impl Classes {
 
     fn tell_fronts(&mut self, id: SeatId) {
         for (to, told) in self.seat(id).asked.told().collect::<Vec<_>>() {
-            let Told::Reply(reply) = told else { unreachable!("nobody follows a stream here") };
+            let Told::Reply(reply) = told else { unreachable!("this simulation has no follow requests") };
             self.answer_soon(to.token, reply);
         }
     }
 
-    /// Answers come in the order in which they are given.
+    /// Schedules a reply. Replies arrive in the order in which they are sent.
     pub(super) fn answer_soon(&mut self, token: u64, reply: Reply) {
         self.soon(100, What::Answer(token, Box::new(reply)));
     }
 }
 
-/// To the buckets, and again back.
+/// One-way latency to the buckets.
 const ROUND_US: u64 = 5_000;
 const OPEN_US: u64 = 1_000_000;
 const PAUSE_US: u64 = 2_000_000;

@@ -1,4 +1,4 @@
-//! Where records are, as appends and reads have told: each has one place, and each place one record.
+//! Record positions as reported by appends and reads. Each record must have one position, and each position one record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use model::{GroupId, StreamId};
 use super::Broken;
 use crate::payload::{self, Attempt};
 
-/// A stream, and a number in it.
+/// A group, a stream and a sequence number.
 type Place = (GroupId, StreamId, u64);
 
 #[derive(Default)]
@@ -24,7 +24,8 @@ impl Records {
         let (there, its) =
             (*self.by_place.entry(place).or_insert(attempt), *self.places.entry(attempt).or_insert(place));
         if (there, its) != (attempt, place) {
-            return Err(format!("record {attempt} is at {place:?}; but {there} was there, and it was at {its:?}"));
+            return Err(format!("record {attempt} is at {place:?}, but that position held {there} and the record was previously at \
+             {its:?}"));
         }
         self.is_not_both(attempt)
     }
@@ -36,9 +37,9 @@ impl Records {
 
     pub(super) fn read(&mut self, group: GroupId, read: &ReadReply) -> Result<(), Broken> {
         for record in read.batches.iter().flat_map(|batch| &batch.runs).flat_map(|run| StoredRecords::new(run)) {
-            let record = record.map_err(|error| format!("{group:?} serves {error:?}"))?;
+            let record = record.map_err(|error| format!("{group:?} returned a malformed record: {error:?}"))?;
             let (attempt, _) =
-                payload::whose(&record, None).ok_or_else(|| format!("{group:?} has what nobody sent"))?;
+                payload::whose(&record, None).ok_or_else(|| format!("{group:?} returned a record that no client sent"))?;
             self.found(attempt, (group, read.stream, record.position.seq_num))?;
         }
         Ok(())
@@ -46,6 +47,6 @@ impl Records {
 
     fn is_not_both(&self, attempt: Attempt) -> Result<(), Broken> {
         let place = self.places.get(&attempt).filter(|_| self.refused.contains(&attempt));
-        place.map_or(Ok(()), |place| Err(format!("record {attempt} was refused, and is at {place:?}")))
+        place.map_or(Ok(()), |place| Err(format!("record {attempt} was rejected but is at {place:?}")))
     }
 }

@@ -1,5 +1,7 @@
-//! What clients do: they append, trim and ask where streams end, at whatever node they take for the leader, and hold each answer against what
-//! was told before.
+//! Basic clients of the cluster simulation.
+//!
+//! They append, trim and check tails at the node that they believe to be the leader, and check each reply against
+//! earlier acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,49 +14,49 @@ use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Slot, StreamConf
 use super::{Asked, Broken, Cluster, What, Who, small};
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, Part};
 
-/// What a client knew when it asked.
+/// The client's knowledge at the time that it sent a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
-    /// Or the session, the worker, the reader.
+    /// Index of the client, session, lease client or reader.
     pub(super) client: usize,
     pub(super) stream: usize,
-    /// The number behind all that was acknowledged in the stream.
+    /// End sequence number of the acknowledged records in the stream.
     pub(super) acked_before: u64,
 }
 
-/// What a client was told of a batch.
+/// The outcome of an append, as reported to its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fate {
     Appended,
     Refused(Failure),
-    /// It may be there or not.
+    /// The batch may or may not have been appended.
     Open,
 }
 
-/// A session by its number, and an input's place in it.
+/// A session number and the index of an input in that session.
 pub(super) type Place = (u64, u64);
 
-/// The last lease of a stream that somebody was told of: its generation, and whether it was given back.
+/// The latest lease of a stream known to any client: its generation, and whether it was released.
 pub(super) type Told = (u64, bool);
 
-/// What became of all appends to one stream.
+/// The outcomes of all appends to one stream.
 #[derive(Default)]
 pub(super) struct Written {
-    /// Attempt by first number.
+    /// Acknowledged attempts, by first sequence number.
     pub(super) acked: BTreeMap<u64, Attempt>,
     pub(super) acked_end: u64,
     pub(super) refused: BTreeSet<Attempt>,
-    /// What readers got, by first number.
+    /// Attempts that readers received, by first sequence number.
     pub(super) read: BTreeMap<u64, Attempt>,
-    /// Somebody wanted what lies below to go.
+    /// Highest trim point that any client requested.
     pub(super) trimmed: u64,
-    /// Which of them are inputs of sessions.
+    /// Attempts that are session inputs.
     pub(super) inputs: BTreeMap<Attempt, Place>,
-    /// Which of them are under a token, if they are there.
+    /// Attempts sent with a fencing token, which must be current wherever they are stored.
     pub(super) fenced: BTreeMap<Attempt, FencingToken>,
-    /// Of those that were given, the last that somebody was told of.
+    /// The latest lease known to any client.
     pub(super) lease: Told,
-    /// The generations of all that somebody was told of.
+    /// Generations of all leases granted to clients.
     pub(super) leases: BTreeSet<u64>,
 }
 
@@ -115,7 +117,7 @@ impl Cluster {
             let (mut append, through) = (self.batch(attempt, stream), self.somebody());
             self.pass(through, attempt, &mut append);
             if self.rng.one_in(30) && self.recall(attempt, sent, false) {
-                // The link broke with it on the way, and it is heard all the same, maybe when others lead.
+                // The connection broke with the request in flight. It still arrives, possibly after a leader change.
                 let node = self.shard_with(node, append.target.group);
                 let request = self.request(node, attempt, Op::Append(append));
                 let after_us = self.rng.after(LATE_US);
@@ -127,7 +129,7 @@ impl Cluster {
         }
     }
 
-    /// The link over which an append went is gone, while both of its ends go on.
+    /// Breaks the connection that carried a forwarded append, while both nodes keep running.
     fn break_link_of(&mut self, client: usize) {
         let is_passed = |(token, asked): (&u64, &Asked)| {
             let Asked::Append(sent) = asked else { return None };
@@ -144,7 +146,7 @@ impl Cluster {
         Sent { client, stream, acked_before: self.streams[stream].acked_end }
     }
 
-    /// Some records for a stream, and now and then a trim.
+    /// Builds an append of a few records, sometimes followed by a trim.
     pub(super) fn batch(&mut self, attempt: Attempt, stream: usize) -> Append {
         let mut parts = vec![Part::Data(BODY_BYTES_MIN + self.rng.skewed(4_000, 2), None); 1 + self.rng.skewed(6, 1)];
         if self.rng.one_in(60) {
@@ -169,7 +171,7 @@ impl Cluster {
         }
     }
 
-    /// Every other stream is written through to the tier, if there is one.
+    /// Returns true for write-through streams: every second stream, if there is a tier.
     pub(super) fn is_through(&self, stream: usize) -> bool {
         self.nodes[0].config.has_tier && stream % 2 == 1
     }
@@ -180,7 +182,7 @@ impl Cluster {
         Arc::new(StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 
-    /// Requests come in the order in which they are sent, as through the lane of a front to a shard.
+    /// Sends a request. Requests arrive in order, as they do on the queue from a worker to a shard.
     pub(super) fn ask(&mut self, node: usize, token: u64, op: Op) {
         for shard in self.route(node, &op) {
             let request = self.request(shard, token, op.clone());
@@ -191,7 +193,7 @@ impl Cluster {
     }
 
     fn request(&self, node: usize, token: u64, op: Op) -> Request {
-        // Clients turn to another node every few seconds, and all groups follow them.
+        // Clients switch to another entry node every few seconds, and all groups follow them.
         let through = Some(self.nodes[small(self.now_us / 7_000_000) % self.nodes.len()].config.voters.me);
         Request { reply_to: ReplyTo { front: 0, token }, arrived_us: self.now(node).mono_us, through, op }
     }
@@ -205,7 +207,7 @@ impl Cluster {
         replicas.any(|replica| replica.group == group && replica.is_leader)
     }
 
-    /// Mostly the node that leads a stream, as the nodes tell each other.
+    /// Returns the stream's leader most of the time, as leader hints would, and a random node otherwise.
     pub(super) fn whom_to_ask(&mut self, stream: usize) -> usize {
         let leader = (0..self.nodes.len()).find(|node| self.leads(*node, stream));
         leader.filter(|_| !self.rng.one_in(4)).unwrap_or_else(|| self.rng.at(self.nodes.len()))
@@ -249,7 +251,7 @@ impl Cluster {
         }
     }
 
-    /// The node has died: nobody knows what became of what it was asked.
+    /// Handles the death of a node: the outcomes of its outstanding requests are unknown.
     pub(super) fn lose_asked(&mut self, node: usize) {
         let is_lost = |token: &u64, _: &mut Asked| small(token >> 48) == node;
         for (token, asked) in self.pending.extract_if(.., is_lost).collect::<Vec<_>>() {
@@ -277,15 +279,15 @@ impl Cluster {
             self.turn_to_another(client);
             return Ok(());
         }
-        // There is no such stream, or there is.
+        // A missing stream counts as empty.
         let tail = if let Reply::Tail(tail) = reply { tail.seq_num } else { 0 };
         if tail < acked_before {
-            return Err(format!("node {node} says that s{stream} ends at {tail}, behind {acked_before}"));
+            return Err(format!("node {node} reports tail {tail} for s{stream}, but records up to {acked_before} were acknowledged"));
         }
         Ok(())
     }
 
-    /// Takes down what became of a batch, and proves that one which is acknowledged is where it has to be.
+    /// Records the outcome of a batch. For an acknowledged batch, verifies its position and its durability on a quorum.
     fn settle(&mut self, node: usize, attempt: Attempt, sent: Sent, reply: Reply) -> Result<Fate, Broken> {
         let Sent { stream, acked_before, .. } = sent;
         if let Reply::Failed(failure) = reply {
@@ -296,24 +298,25 @@ impl Cluster {
             self.streams[stream].refused.insert(attempt);
             return Ok(Fate::Refused(failure));
         }
-        let Reply::Appended(appended) = reply else { return Err(format!("an append is answered {reply:?}")) };
+        let Reply::Appended(appended) = reply else { return Err(format!("unexpected reply to an append: {reply:?}")) };
         self.counts.acks += 1;
         let first = appended.start.seq_num;
         if first < acked_before {
-            return Err(format!("s{stream} has {first} behind {acked_before}, which was told before it was sent"));
+            return Err(format!("s{stream} assigned {first} to an append sent after records up to {acked_before} were acknowledged"));
         }
-        // Whoever has committed it may have counted others, while nodes come and go.
+        // During a membership change, the committing leader may have used another configuration than this node.
         if !self.nodes.iter().any(|node| self.is_on_majority(&node.runs_with, attempt, first)) {
             return Err(format!(
-                "attempt {attempt} is acknowledged by node {node} at {first} of s{stream}, and on too few disks"
+                "node {node} acknowledged attempt {attempt} at {first} of s{stream}, but it is not durable on a \
+                 quorum"
             ));
         }
         let written = &mut self.streams[stream];
         if written.refused.contains(&attempt) {
-            return Err(format!("attempt {attempt} is acknowledged, behind one of its session that was refused"));
+            return Err(format!("attempt {attempt} was acknowledged after an earlier input of its session was rejected"));
         }
         if let Some(other) = written.acked.insert(first, attempt) {
-            return Err(format!("s{stream} has given {first} to {other} and to {attempt}"));
+            return Err(format!("s{stream} assigned sequence number {first} to both {other} and {attempt}"));
         }
         written.acked_end = written.acked_end.max(appended.end.seq_num);
         Ok(Fate::Appended)
@@ -338,12 +341,13 @@ impl Cluster {
         (node as u64) << 48 | self.last_token
     }
 
-    /// Asks one after the other until somebody does it.
+    /// Tries each node in turn until one serves the request.
     pub(super) fn insist(&mut self, op: &Op) -> Result<Reply, Broken> {
         self.try_hard(op)?
     }
 
-    /// The same; the inner error says that nobody has done it, the outer one that a rule was broken meanwhile.
+    /// Like `send_with_retries`, but separates the errors. The inner error means that no node served the request, and
+    /// the outer error that an invariant was violated meanwhile.
     pub(super) fn try_hard(&mut self, op: &Op) -> Result<Result<Reply, String>, Broken> {
         let mut refusals = vec![None; self.nodes.len()];
         for attempt in 0..200 {
@@ -357,13 +361,13 @@ impl Cluster {
                 Some(reply) => return Ok(Ok(reply)),
             }
         }
-        Ok(Err(format!("nobody does {op:?} within ten seconds: {refusals:?}\n{}", self.doing())))
+        Ok(Err(format!("no node served {op:?} within ten seconds: {refusals:?}\n{}", self.doing())))
     }
 
     pub(super) fn make_basin(&mut self) -> Result<(), Broken> {
         let config = BasinConfig::default();
         let reply = self.insist(&Op::EnsureBasin { basin: basin_name(), config })?;
-        let Reply::Basin(info, _) = reply else { return Err(format!("the basin is answered {reply:?}")) };
+        let Reply::Basin(info, _) = reply else { return Err(format!("unexpected reply to EnsureBasin: {reply:?}")) };
         self.basin = Some(info.id);
         Ok(())
     }
@@ -379,9 +383,9 @@ const WORKERS: usize = 4;
 const READERS: usize = 3;
 const IN_FLIGHT_MAX: usize = 8;
 pub(super) const STREAMS: usize = 6;
-/// A stream that keeps so many records, whatever is trimmed.
+/// The stream whose trims always retain `LONG_STREAM_RETAINED` records.
 const LONG_STREAM: usize = STREAMS - 1;
 const LONG_KEPT: u64 = 20_000;
 pub(super) const THINK_US: u64 = 20_000;
-/// Behind a broken link.
+/// Mean delivery delay of a request on a broken connection.
 const LATE_US: u64 = 500_000;

@@ -1,4 +1,6 @@
-//! A bit flips in the log of a node that is down. Its next start finds that, passes it over, and gets what it has lost from the others.
+//! Log corruption: a bit flips in the log of a stopped node.
+//!
+//! The next recovery detects and skips the corrupt extent, and the node fetches the lost entries from its peers.
 
 use engine::log::Geometry;
 use engine::shard::{Recovered, Shard};
@@ -7,8 +9,10 @@ use super::{Broken, Cluster, Node, small};
 use crate::rng::Rng;
 
 impl Node {
-    /// Damages an extent that others follow, so it is no torn end. Where the start has to do without it that is true; else whoever reads it
-    /// finds out, if it may be so for `later`.
+    /// Corrupts an extent that is followed by others, so that it cannot be mistaken for a torn write.
+    ///
+    /// Returns `Some(true)` if recovery must skip the extent. Returns `Some(false)` if only a later read can detect it,
+    /// which `allow_latent` permits. Otherwise undoes the flip and returns `None`.
     fn flip(&mut self, later: bool, rng: &mut Rng) -> Option<bool> {
         let geometry = Geometry { segment_bytes: self.config.segment_bytes };
         let lsn = self.holds.one_of(rng)?;
@@ -23,7 +27,7 @@ impl Node {
         flip(self);
         let is_met = match end(self) {
             Err(refusal) if refusal.is_passable => true,
-            // The last ones are taken for torn.
+            // A changed log end means that recovery treated the last extents as a torn write.
             found @ Ok(_) if later && found == before => false,
             Ok(_) | Err(_) => {
                 flip(self);
@@ -35,7 +39,7 @@ impl Node {
         Some(is_met)
     }
 
-    /// Bits flip back: whatever is not found from now on was lost by the node itself.
+    /// Reverts all bit flips, so that any later failed read is the node's own fault.
     pub(super) fn unflip(&mut self) {
         for (segment, offset, flipped) in self.flipped.drain(..).rev() {
             let byte = self.disk.bytes_mut(segment).and_then(|bytes| bytes.get_mut(offset));
@@ -43,7 +47,7 @@ impl Node {
         }
     }
 
-    /// As a server starts: without what is damaged, if it has to.
+    /// Recovers as a server does, skipping corrupt extents if necessary.
     pub(super) fn recover(&mut self) -> Result<(Shard, Recovered), Broken> {
         let found = Shard::recover(self.config.clone(), &self.disk);
         if !self.is_damaged || !found.as_ref().is_err_and(|refusal| refusal.is_passable) {
@@ -55,7 +59,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Damages the log of a node. Not while another one lacks something: what only two have would be lost with both.
+    /// Corrupts a node's log, unless another node is missing data: an entry stored on only those two would be lost.
     pub(super) fn damage(&mut self, node: usize) {
         if !self.can_lose(node) {
             return;
@@ -65,11 +69,11 @@ impl Cluster {
         let may_stay = flawed.is_some() || rng.below(8) == 0;
         let Some(is_met_at_start) = nodes[node].flip(may_stay, rng) else { return };
         nodes[node].is_damaged |= is_met_at_start;
-        // Also what a start passes over: the checkpoint may have rows that lead there.
+        // Mark the node even if recovery skips the extent, because checkpoint rows may still point into it.
         *flawed = Some(node);
         self.counts.damaged += 1;
     }
 }
 
-/// No extent is smaller.
+/// Minimum size of an extent.
 const EXTENT_BYTES: usize = 4096;

@@ -1,5 +1,8 @@
-//! Somebody appends until logs are full, which are of different sizes, and trims it all a while later; then the same with another stream. Where
-//! there is a tier it takes nothing meanwhile. Unless a node is lost, nobody has to give any more room for all to be well in the end.
+//! Disk-full scenario: a client appends until the logs, which differ in size, are full, and trims everything a while
+//! later.
+//!
+//! It then repeats with another stream. A tier, if present, rejects uploads during the fill. Unless a node is lost, the
+//! cluster must recover without being given more space.
 
 use engine::event::Op;
 
@@ -7,10 +10,10 @@ use super::clients::STREAMS;
 use super::{Broken, Cluster, Node, Who};
 use crate::payload::Part;
 
-/// What that client is at. It looks at no answers: what others are told is judged.
+/// State of the client that fills the logs. Its replies are ignored; only those of other clients are checked.
 #[derive(Debug, Default)]
 pub(super) struct Flood {
-    /// The stream that it fills; none while it trims.
+    /// The stream being filled, or `None` during the trim phase.
     filled: Option<usize>,
     until_us: u64,
 }
@@ -23,7 +26,7 @@ impl Cluster {
         }
     }
 
-    /// Whether logs are being filled.
+    /// Returns true while the logs are being filled.
     pub(super) fn is_flooded(&self) -> bool {
         self.has_faults && self.flood.as_ref().is_some_and(|flood| flood.filled.is_some())
     }
@@ -44,7 +47,7 @@ impl Cluster {
         self.act_again(Who::Flood, EVERY_US);
     }
 
-    /// Deletes all that it has appended, which has to be possible.
+    /// Deletes the filler's streams, which must always be possible.
     pub(super) fn end_flood(&mut self) -> Result<(), Broken> {
         if self.flood.is_none() {
             return Ok(());
@@ -61,14 +64,14 @@ impl Cluster {
         self.go_on(EBBS_US)
     }
 
-    /// What docs/cluster.md tells an operator who has lost a node, when the group of a stream fits into no majority of the logs there are now: one of
-    /// them gets more. `None` when that is not the case.
+    /// Enlarges logs, as the documentation instructs an operator to do after a node loss if a stream's group no longer
+    /// fits on a majority of the logs. Returns `None` if that situation does not apply.
     fn give_room(&mut self, stream: usize) -> Option<()> {
         let group = self.target(stream).group;
         let has_no_room = |at: &usize| {
             let Node { shard: Some(shard), config, .. } = &self.nodes[*at] else { return false };
             let (stats, lacks) = (shard.stats(), shard.replicas().any(|of| of.group == group && !of.is_exact));
-            // Who lacks nothing that is committed must have gone into a spare segment.
+            // A replica that has all committed entries counts as full only if it has entered a spare segment.
             stats.segments_count - stats.segments_free_count + u64::from(lacks) > config.segments_max
         };
         let without: Vec<_> = (0..self.nodes.len()).filter(has_no_room).collect();
@@ -82,10 +85,10 @@ impl Cluster {
     }
 }
 
-/// Streams that nobody else uses.
+/// Streams that no other client uses.
 const FLOODED: [usize; 3] = [STREAMS, STREAMS + 2, STREAMS + 4];
 const ALL: Part<'_> = Part::Trim(1 << 60);
 const BODY_BYTES: usize = 400_000;
 const EVERY_US: u64 = 50_000;
-/// So long it may take until each log has room.
+/// Maximum time until every log has free space again.
 const EBBS_US: u64 = 15_000_000;

@@ -1,28 +1,30 @@
-//! A node that was alone gets others, as `millrace cluster init` does it with one that has data: first they get all there is, then
-//! they have a vote.
+//! Growth from a single node with data to a cluster, as `millrace cluster init` performs it.
 //!
-//! Once the first node counts votes it is still the only one that can win: the others know of none of their own, and stand for nothing. Each
-//! of them begins again with its vote only when the first one leads, since all that it had committed alone is on a quorum then. Until all
-//! have, they get nothing that is not durable on the first one, which could not win else after a crash.
+//! The new nodes first catch up as learners and are then promoted to voters.
+//!
+//! When the first node starts counting votes, it is still the only node that can win: the others consider themselves
+//! learners and do not campaign. Each of them restarts as a voter only after the first node leads, because everything
+//! that it committed alone is then on a quorum. Until all have restarted, they receive only entries that are durable on
+//! the first node. Otherwise it could not win an election after a crash.
 
 use replication::{ReplicaId, Voters};
 
 use super::{Broken, Cluster, Node, What};
 
-/// How far that is.
+/// Progress of the growth procedure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Growth {
-    /// The others are nothing yet.
+    /// The other nodes have not started yet.
     Alone,
-    /// The others learn.
+    /// The other nodes are learners.
     Learning,
-    /// So many nodes have been told that all have a vote.
+    /// This many nodes have recorded the configuration in which all nodes vote.
     Voting(usize),
     Done,
 }
 
 impl Node {
-    /// Whether it leads all groups, with the voters that are recorded.
+    /// Returns true if the node leads all groups under its recorded configuration.
     fn leads_all(&self) -> bool {
         let shard = self.shard.as_ref().filter(|_| self.runs_with == self.config.voters);
         shard.is_some_and(|shard| shard.replicas().all(|replica| replica.serves))
@@ -30,7 +32,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// Nothing is known of others, who are nothing yet.
+    /// Starts the run with a single node that knows of no others.
     pub(super) fn begin_alone(&mut self) {
         self.growth = Growth::Alone;
         self.nodes[0].config.voters = Voters::sole();
@@ -38,7 +40,7 @@ impl Cluster {
         self.soon(after_us, 0, What::Grow);
     }
 
-    /// The next step, if it is time for it.
+    /// Performs the next step if its precondition holds.
     pub(super) fn grow(&mut self) {
         let ids: Vec<ReplicaId> = self.nodes.iter().map(|node| node.config.voters.me).collect();
         self.growth = match self.growth {
@@ -55,7 +57,7 @@ impl Cluster {
                 }
                 Growth::Learning
             }
-            // Mostly it is waited for them. It must hold without that.
+            // Usually wait for the learners to catch up. Safety must not depend on that wait.
             Growth::Learning if self.has_learned() || self.rng.one_in(20) => {
                 self.begin_with_all_votes(0);
                 Growth::Voting(1)
@@ -91,7 +93,7 @@ impl Cluster {
         self.nodes[0].leads_all() && self.nodes[0].applied.iter().all(is_with_all)
     }
 
-    /// Lets it come to its end.
+    /// Runs until the procedure completes.
     pub(super) fn finish_growing(&mut self) -> Result<(), Broken> {
         for _ in 0..GROWS_SECONDS_MAX {
             if self.growth == Growth::Done {
@@ -99,10 +101,10 @@ impl Cluster {
             }
             self.go_on(1_000_000)?;
         }
-        Err(format!("the nodes do not become one cluster: {:?}", self.growth))
+        Err(format!("the nodes did not form a cluster; stuck at {:?}", self.growth))
     }
 }
 
-/// Entries that a learner may lack when it gets its vote.
+/// Maximum lag, in entries, of a learner that is promoted.
 const LAG_MAX: u64 = 100;
 const GROWS_SECONDS_MAX: u64 = 60;

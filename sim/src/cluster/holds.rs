@@ -1,4 +1,6 @@
-//! What a disk holds for sure: the chain of extents that were written and synced, decoded from their bytes, as recovery would go along it.
+//! Model of the durable part of a node's log.
+//!
+//! It decodes the chain of written and synced extents from their bytes, following the chain as recovery would.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,17 +17,17 @@ use model::stored::StoredRecords;
 use crate::payload::{self, Attempt};
 use crate::rng::Rng;
 
-/// The appends that one disk has.
+/// The appends that are durable on one disk.
 #[derive(Debug, Clone)]
 pub(super) struct Holds {
     geometry: Geometry,
     end: LogEnd,
-    /// Durable, but something before them is not.
+    /// Durable extents whose predecessor is not yet durable.
     ahead: BTreeMap<Lsn, Vec<u8>>,
-    /// Appends with their first number, by the entry that covers them.
+    /// Appends and their first sequence numbers, by the Raft entry that covers them.
     entries: BTreeMap<(GroupId, u64), Vec<(Attempt, u64)>>,
     appends: BTreeMap<Attempt, u64>,
-    /// Where the last extents are.
+    /// Positions of the most recent extents.
     places: VecDeque<Lsn>,
 }
 
@@ -42,12 +44,12 @@ impl Holds {
         }
     }
 
-    /// Where the first record of an append is, if it is here.
+    /// Returns the first sequence number of an append if it is durable on this disk.
     pub(super) fn first_of(&self, attempt: Attempt) -> Option<u64> {
         self.appends.get(&attempt).copied()
     }
 
-    /// An extent is durable.
+    /// Records that an extent is durable.
     pub(super) fn written(&mut self, lsn: Lsn, bytes: &[u8]) {
         self.ahead.insert(lsn, bytes.to_vec());
         while let Some(first) = self.ahead.first_entry() {
@@ -56,18 +58,18 @@ impl Holds {
                 return;
             }
             let bytes = first.remove();
-            let frames = prove_frames(&header, &bytes).expect("it was written whole");
+            let frames = prove_frames(&header, &bytes).expect("the extent was written completely");
             self.take(&frames);
             self.end = header.log_end(crc);
             self.note_place(header.lsn);
         }
     }
 
-    /// The node has died: what recovery would go on with behind that is there as well.
+    /// Handles a crash: adds any further extents that survived and that recovery would accept.
     pub(super) fn crashed(&mut self, disk: &dyn LogImage) {
         self.ahead.clear();
         let (mut found, mut places, mut epoch) = (Vec::new(), Vec::new(), self.end.epoch);
-        // Damage is what recovery will say.
+        // Ignore scan errors here, because recovery reports the corruption.
         let end = scan(disk, self.geometry, self.end, Lsn(0), |extent| {
             epoch = extent.header.epoch;
             places.push(extent.header.lsn);
@@ -76,7 +78,7 @@ impl Holds {
         found.iter().for_each(|frames| self.take(frames));
         places.into_iter().for_each(|lsn| self.note_place(lsn));
         if let Ok(end) = end {
-            // The next life counts from the extents that it finds, not from how often it has begun.
+            // The next incarnation derives its epoch from the extents that it finds, not from the number of restarts.
             self.end = LogEnd { epoch, ..end.log };
         }
     }
@@ -88,7 +90,7 @@ impl Holds {
         }
     }
 
-    /// The place of an extent behind which there are others.
+    /// Returns the position of a random extent other than the last.
     pub(super) fn one_of(&self, rng: &mut Rng) -> Option<Lsn> {
         let count = self.places.len().checked_sub(2)?;
         self.places.get(rng.at(count + 1)).copied()
@@ -106,11 +108,11 @@ impl Holds {
                 }
                 FrameKind::Control => open.push_back(None),
                 FrameKind::Entry => {
-                    let entry = EntryPayload::decode(payload).expect("it was written whole");
+                    let entry = EntryPayload::decode(payload).expect("the extent was written completely");
                     let covered = entry.descriptor.map_or(0, |descriptor| descriptor.frames_count as usize);
                     let dead = open.len().saturating_sub(covered);
                     let appends: Vec<_> = open.drain(..).skip(dead).flatten().collect();
-                    // It takes the place of this one and all behind it.
+                    // The entry overwrites the entry at its index and all later ones.
                     let from = (frame.group, entry.index);
                     let overwritten: Vec<_> =
                         self.entries.range(from..=(frame.group, u64::MAX)).map(|(at, _)| *at).collect();
@@ -128,5 +130,5 @@ impl Holds {
     }
 }
 
-/// More than a start replays.
+/// More extents than recovery replays.
 const PLACES_MAX: usize = 2000;

@@ -49,7 +49,7 @@ enum Fault {
     OneWayLink,
     /// One node loses the Express buckets only.
     LostExpress,
-    /// Of five nodes, the two with the best connectivity cannot reach each other. Of three, a broken link.
+    /// With five nodes, the two best-connected ones cannot reach each other. With three, this is a broken link.
     RivalLeaders,
     /// Random directions fail, except within one majority.
     PartialPartition,
@@ -95,7 +95,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         let differs = || all.twice && run(seed, nodes, None).digests != lived.digests;
         let broken = lived.broken.clone().or_else(|| differs().then(|| "two runs differ".to_owned()));
         if let Some(what) = &broken {
-            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
+            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", lived.simulated_us / 1000);
             println!("\nto reproduce:\n  millrace sim --lasting --nodes {nodes} --seed {seed}\n");
         }
         runs.fetch_add(1, Ordering::Relaxed);

@@ -1,8 +1,10 @@
-//! Workers that want the lease of a stream, append under its token, renew it or do not, and go on for a while when they have lost it.
+//! Lease clients: they acquire a stream's lease, append with its token, may or may not renew it, and keep appending for
+//! a while after losing it.
 //!
-//! A holder counts the time from when it sent what was acknowledged (docs/leases.md). For so long nobody else is given the lease and the
-//! holder's token is in force, whoever leads meanwhile. Nothing is acknowledged under a token once its lease is known to be over, and no
-//! record lies under another token than it was sent with.
+//! A holder measures the lease from the time that it sent the acknowledged request (docs/guides/leases.md). During that
+//! time no other client is granted the lease and the holder's token stays current, even across leader changes. No
+//! append is acknowledged with a token whose lease is known to have ended, and no record is stored under a different
+//! token than it was sent with.
 
 use engine::event::{LeaseInfo, LeaseRequest, Op, Reply};
 use model::lease::{LeaseDuration, LeaseHolder};
@@ -11,27 +13,27 @@ use model::{Failure, FencingToken, Rejected};
 use super::clients::{Fate, Sent, THINK_US, Told, Written};
 use super::{Asked, Broken, Cluster, Who};
 
-/// Somebody who wants the lease of one stream.
+/// A client that competes for the lease of one stream.
 pub(super) struct Worker {
     stream: usize,
     node: usize,
-    /// An answer about the lease is under way.
+    /// True while a lease request is in flight.
     is_asking: bool,
     hold: Option<Hold>,
 }
 
-/// A lease as its holder has it.
+/// A lease from its holder's point of view.
 #[derive(Debug, Clone)]
 struct Hold {
     generation: u64,
     token: FencingToken,
-    /// It was told so then,
+    /// Time at which the grant was received.
     since_us: u64,
-    /// and holds it for sure until then.
+    /// Time until which the lease is guaranteed.
     until_us: u64,
 }
 
-/// What a worker waits for, and what was known when it asked.
+/// An in-flight lease request and the state known when it was sent.
 #[derive(Debug, Clone)]
 pub(super) struct Wish {
     worker: usize,
@@ -41,11 +43,11 @@ pub(super) struct Wish {
     acked_before: u64,
 }
 
-/// Under what a batch is sent.
+/// The lease under which a batch was sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fence {
     generation: u64,
-    /// Somebody was told before that this lease is over.
+    /// True if some client already knew that this lease had ended.
     is_over: bool,
 }
 
@@ -65,7 +67,7 @@ impl Cluster {
             self.workers[at].node = self.whom_to_ask(stream);
             return;
         }
-        // Who has lost it does not always know, or care.
+        // A client that lost its lease does not always notice or stop.
         let is_bold = self.rng.one_in(3);
         let hold = self.workers[at].hold.clone().filter(|hold| hold.until_us > self.now_us || is_bold);
         match hold {
@@ -76,7 +78,7 @@ impl Cluster {
                     1..4 => LeaseRequest::Inspect,
                     4..6 => LeaseRequest::Renew { token, duration: Some(self.lease_duration()) },
                     6..8 => LeaseRequest::Renew { token, duration: None },
-                    // Some let it run out.
+                    // Sometimes let the lease expire.
                     _ => return,
                 };
                 self.ask_lease(at, request);
@@ -115,13 +117,13 @@ impl Cluster {
         self.ask(node, attempt, Op::Append(append));
     }
 
-    /// Takes down what became of a batch that was sent under a token.
+    /// Checks the outcome of a batch that was sent with a fencing token.
     pub(super) fn fenced_answered(&mut self, sent: Sent, fence: Fence, fate: &Fate) -> Result<(), Broken> {
         let Worker { stream, ref hold, .. } = self.workers[sent.client];
         let Fence { generation, is_over } = fence;
         let is_fenced_out = match fate {
             Fate::Appended if is_over => {
-                return Err(format!("s{stream} took a batch under lease {generation}, which was known to be over"));
+                return Err(format!("s{stream} accepted a batch under lease {generation}, which was known to have ended"));
             }
             Fate::Refused(Failure::Rejected(Rejected::FencingTokenMismatch(_))) => true,
             Fate::Appended | Fate::Open => return Ok(()),
@@ -132,7 +134,7 @@ impl Cluster {
             return Ok(());
         }
         match hold.as_ref().filter(|hold| hold.generation == generation && hold.until_us > self.now_us) {
-            Some(hold) => Err(format!("s{stream} refuses the token of {hold:?}")),
+            Some(hold) => Err(format!("s{stream} rejected the token of the valid lease {hold:?}")),
             None => Ok(()),
         }
     }
@@ -141,7 +143,7 @@ impl Cluster {
         let worker = &mut self.workers[at];
         worker.is_asking = true;
         if let Some(hold) = &mut worker.hold {
-            // It may be done, and the answer lost.
+            // The request may take effect even if its reply is lost.
             let sure_us = match &request {
                 LeaseRequest::Release { .. } => 0,
                 LeaseRequest::Renew { duration: Some(duration), .. } => self.now_us + us(*duration),
@@ -159,7 +161,7 @@ impl Cluster {
         self.ask(node, token, Op::Lease { target: self.target(stream), request });
     }
 
-    /// The answer is lost.
+    /// Handles a lost reply.
     pub(super) fn lease_unheard(&mut self, wish: &Wish) {
         self.workers[wish.worker].is_asking = false;
     }
@@ -173,7 +175,7 @@ impl Cluster {
                 self.workers[at].node = self.whom_to_ask(stream);
                 Ok(())
             }
-            // Nobody has written to it yet.
+            // The stream has not been created yet.
             (_, Reply::Failed(Failure::Rejected(Rejected::StreamNotFound(..)))) if acked_before == 0 => Ok(()),
             (LeaseRequest::Acquire { token, .. }, Reply::Lease(Some(info))) => {
                 let (generation, until_us) = (info.generation, sent_us + us(info.duration));
@@ -182,65 +184,65 @@ impl Cluster {
                 Ok(())
             }
             (LeaseRequest::Renew { .. }, Reply::Lease(Some(info))) => {
-                let hold = self.workers[at].hold.as_mut().expect("it renews what it has");
+                let hold = self.workers[at].hold.as_mut().expect("only a holder renews");
                 hold.until_us = sent_us + us(info.duration);
                 if hold.generation == info.generation {
                     Ok(())
                 } else {
-                    Err(format!("{hold:?} is renewed as {info:?}"))
+                    Err(format!("renewal of {hold:?} returned another generation: {info:?}"))
                 }
             }
             (LeaseRequest::Renew { .. } | LeaseRequest::Release { .. }, Reply::LeaseLost) => {
                 let hold = self.workers[at].hold.take().filter(|hold| hold.until_us > self.now_us);
-                hold.map_or(Ok(()), |hold| Err(format!("the lease of s{stream} is lost for {hold:?}")))
+                hold.map_or(Ok(()), |hold| Err(format!("s{stream} reported the valid lease {hold:?} as lost")))
             }
             (LeaseRequest::Release { .. }, Reply::Done) => {
-                let hold = self.workers[at].hold.take().expect("it gives back what it has");
+                let hold = self.workers[at].hold.take().expect("only a holder releases");
                 let lease = &mut self.streams[stream].lease;
                 *lease = (*lease).max((hold.generation, true));
                 Ok(())
             }
             (LeaseRequest::Acquire { .. }, Reply::LeaseHeld(info)) => self.held_by(stream, sent_us, told, Some(&info)),
             (LeaseRequest::Inspect, Reply::Lease(info)) => self.held_by(stream, sent_us, told, info.as_ref()),
-            (request, reply) => Err(format!("s{stream} answers {request:?} with {reply:?}")),
+            (request, reply) => Err(format!("unexpected reply to {request:?} on s{stream}: {reply:?}")),
         }
     }
 
-    /// Proves that a lease which is given is a new one, and nobody else's.
+    /// Verifies that a granted lease has a new generation and overlaps no other lease.
     fn given(&mut self, stream: usize, told: Told, info: &LeaseInfo, until_us: u64) -> Result<(), Broken> {
         let (generation, now_us) = (info.generation, self.now_us);
         let written = &mut self.streams[stream];
         if generation <= told.0 || !written.leases.insert(generation) {
-            return Err(format!("s{stream} gives lease {generation} again, and {told:?} was known"));
+            return Err(format!("s{stream} granted lease generation {generation} again; the known lease was {told:?}"));
         }
         written.lease = written.lease.max((generation, false));
         self.counts.leases += 1;
-        // An answer may come late, when the lease is over and another's.
+        // A reply can arrive late, after the lease has expired and been granted to another client.
         let is_beside = |hold: &&Hold| hold.until_us > now_us && (hold.generation < generation || until_us > now_us);
         let mut holds =
             self.workers.iter().filter(|worker| worker.stream == stream).filter_map(|worker| worker.hold.as_ref());
         match holds.find(is_beside) {
-            Some(hold) => Err(format!("s{stream} gives lease {generation} at {now_us}, beside {hold:?}")),
+            Some(hold) => Err(format!("s{stream} granted lease {generation} at {now_us}, overlapping {hold:?}")),
             None => Ok(()),
         }
     }
 
-    /// Proves that somebody has a lease, or nobody, as it was said.
+    /// Verifies the reported holder of a lease, or the report that it has none.
     fn held_by(&self, stream: usize, sent_us: u64, told: Told, said: Option<&LeaseInfo>) -> Result<(), Broken> {
         let generation = said.map(|info| info.generation);
         if generation.is_some_and(|generation| (generation, false) < told) {
-            return Err(format!("s{stream} is said to be held by {said:?}, and {told:?} was known"));
+            return Err(format!("s{stream} reported the stale lease {said:?}; the known lease was {told:?}"));
         }
         let holds =
             self.workers.iter().filter(|worker| worker.stream == stream).filter_map(|worker| worker.hold.as_ref());
         let mut all_along = holds.filter(|hold| hold.since_us <= sent_us && hold.until_us > self.now_us);
         match all_along.find(|hold| Some(hold.generation) != generation) {
-            Some(hold) => Err(format!("s{stream} is said to be held by {said:?}, and it is by {hold:?}")),
+            Some(hold) => Err(format!("s{stream} reported lease {said:?}, but the valid lease is {hold:?}")),
             None => Ok(()),
         }
     }
 
-    /// Proves that every lease can be had again once nobody renews it.
+    /// Verifies that every lease can be acquired again once renewals stop.
     pub(super) fn let_leases_run_out(&mut self) -> Result<(), Broken> {
         let until_us = self.now_us + RUN_OUT_US_MAX;
         for stream in 0..LEASES {
@@ -256,7 +258,7 @@ impl Cluster {
                     break;
                 }
                 if !matches!(reply, Reply::LeaseHeld(_)) || self.now_us > until_us {
-                    return Err(format!("the lease of s{stream} does not run out: {reply:?}"));
+                    return Err(format!("the lease of s{stream} never expires: {reply:?}"));
                 }
                 self.go_on(200_000)?;
             }
@@ -269,8 +271,8 @@ fn us(duration: LeaseDuration) -> u64 {
     u64::from(duration.as_ms()) * 1000
 }
 
-/// Streams that workers want the lease of.
+/// Number of streams whose leases are contended.
 const LEASES: usize = 2;
 const LEASE_MS_MAX: u64 = 3000;
-/// A lease runs anew with each leader, and gets a second on top.
+/// Each new leader restarts the lease timer and adds a grace period of one second.
 const RUN_OUT_US_MAX: u64 = 20_000_000;

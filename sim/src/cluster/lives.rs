@@ -1,5 +1,7 @@
-//! What comes and goes: streams that are made, filled, given another configuration, emptied by age and deleted, in a basin that is dropped and
-//! made again. Nobody holds the answers against anything: that all replicas come to the same is what this is for.
+//! Stream lifecycle churn: streams are created, filled, reconfigured, expired and deleted, in a basin that is itself
+//! dropped and recreated.
+//!
+//! Replies are not checked. The purpose is to verify that all replicas reach the same state.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use super::clients::THINK_US;
 use super::{Cluster, Who};
 use crate::payload::{self, BODY_BYTES_MIN, Part};
 
-/// Who makes streams and lets them go.
+/// The client that creates and deletes short-lived streams.
 #[derive(Default)]
 pub(super) struct Mayor {
     basin: Option<BasinId>,
@@ -89,5 +91,5 @@ impl Cluster {
     }
 }
 
-/// Streams that come and go.
+/// Number of short-lived stream names.
 const PASSING: u64 = 8;

@@ -1,8 +1,9 @@
 //! Clusters whose nodes run several shards (`millrace sim --multi-shard`).
 //!
-//! Each shard is a [`Node`] of its own, with its own log, and the shards of one process share a replica ID. They also
-//! share a clock, and they start, stop and lose their disk together. Pauses, slow or full disks and corruption affect a
-//! single shard. A cut affects the whole process if it names the first shard, and one shard's connections otherwise.
+//! Each shard is a [`ClusterNode`] of its own, with its own log, and the shards of one process share a replica ID. They
+//! also share a clock, and they start, stop and lose their disk together. Pauses, slow or full disks and corruption
+//! affect a single shard. A partition affects the whole process if it names the first shard, and one shard's
+//! connections otherwise.
 //!
 //! Processes have different numbers of shards, so groups that share a log on one node are apart on another. With one
 //! shard per process, which all other runs have, the functions in this file change nothing.
@@ -34,7 +35,7 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         let broken = broken.or_else(|| differs().then(|| "two runs differ".to_owned()));
         if let Some(what) = &broken {
             let tier = if all.has_tier { " --tier" } else { "" };
-            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", cluster.now_us / 1000);
+            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", cluster.now_us / 1000);
             println!("\nto reproduce:");
             println!("  millrace sim --multi-shard --nodes {nodes} --seed {seed} --minutes {minutes}{tier}\n");
         }

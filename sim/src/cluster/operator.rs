@@ -1,6 +1,7 @@
 //! Scenarios in which an operator works on the cluster while the usual faults continue, and the simulated handshake.
 //!
-//! Every scenario, with or without an operator, decides with the real [`PeerFilter`] which nodes hear each other.
+//! Every scenario, with or without an operator, uses the real [`PeerFilter`] to decide which nodes can exchange
+//! messages.
 
 use clap::ValueEnum;
 use replication::{Configuration, PeerFilter, Voters};

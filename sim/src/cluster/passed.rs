@@ -1,5 +1,6 @@
-//! Appends that clients send through another node than the one that leads, as the server does it (`server/src/peers/asks.rs`): when that one dies, or
-//! the link to it breaks, the client's node says what became of them.
+//! Forwarded appends: a client sends an append to one node, which forwards it to the leader, as the server does.
+//!
+//! If the leader dies or the connection breaks, the forwarding node determines the outcome from its own log.
 
 use engine::event::{Append, Op, Origin};
 use engine::shard::Shard;
@@ -8,20 +9,20 @@ use super::clients::Sent;
 use super::{Asked, Cluster};
 use crate::payload::Attempt;
 
-/// A node in one of its lives.
+/// A node index and the node's incarnation number.
 pub(super) type Alive = (usize, u32);
 
-/// An append that was sent through a node.
+/// An append that was forwarded by a node.
 #[derive(Debug)]
 pub(super) struct Passed {
     through: Alive,
     origin: Origin,
-    /// On that node's clock.
+    /// Send time on the forwarding node's clock.
     asked_us: u64,
 }
 
 impl Cluster {
-    /// Somebody to send through, or nobody.
+    /// Randomly chooses a running node to forward through, or none.
     pub(super) fn somebody(&mut self) -> Option<Alive> {
         let node = self.rng.at(self.nodes.len());
         let is_there = self.rng.one_in(2) && self.nodes[node].shard.is_some();
@@ -32,7 +33,7 @@ impl Cluster {
         self.nodes[node].shard.is_some() && self.nodes[node].life == life
     }
 
-    /// Notes by what an append is found again.
+    /// Tags the append with the origin by which the forwarding node can find it in the log.
     pub(super) fn pass(&mut self, through: Option<Alive>, attempt: Attempt, append: &mut Append) {
         let Some(through) = through.filter(|node| self.is_alive(*node)) else { return };
         let group = append.target.group;
@@ -45,7 +46,8 @@ impl Cluster {
         self.passed.insert(attempt, Passed { through, origin, asked_us });
     }
 
-    /// The node that was asked is not heard of any more. False when nobody is there who could know more.
+    /// Queries the forwarding node for the outcome after contact with the leader is lost. Returns false if the append
+    /// was not forwarded or the forwarding node has died.
     pub(super) fn recall(&mut self, attempt: Attempt, sent: Sent, is_input: bool) -> bool {
         let Some(passed) = self.passed.remove(&attempt).filter(|passed| self.is_alive(passed.through)) else {
             return false;

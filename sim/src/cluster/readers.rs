@@ -1,4 +1,6 @@
-//! Readers that follow a stream wherever it is led: they get its records in order, each number once, and nothing that is later gone.
+//! Tailing readers that follow a stream across leader changes.
+//!
+//! They must receive records in order, each sequence number once, and never a record that is later lost.
 
 use engine::event::{Follow, Op, Read, ReadLimits, ReadReply, ReadStart, Reply, Target};
 use model::stored::StoredRecords;
@@ -8,15 +10,15 @@ use super::clients::{STREAMS, Sent, THINK_US};
 use super::{Asked, Broken, Cluster, Who};
 use crate::payload;
 
-/// Somebody who reads a stream from its beginning, and waits for more at its end.
+/// A client that reads a stream from its start and then waits at the tail.
 pub(super) struct Reader {
     stream: usize,
     node: usize,
-    /// What it waits for.
+    /// Token of the in-flight request.
     asked: Option<u64>,
-    /// The next number that it wants.
+    /// Next sequence number to read.
     next: u64,
-    /// Which stream it is, once it is at its end.
+    /// Incarnation of the stream, set once the reader has reached the tail.
     follows: Option<StreamId>,
     /// End of the acknowledged records when the read that the follows continue was sent.
     acked_at_open: u64,
@@ -34,13 +36,13 @@ impl Cluster {
         }
     }
 
-    /// Readers go on when faults end: they have to come to the end of their streams.
+    /// Readers continue after faults end, because they must reach the tails of their streams.
     pub(super) fn drive_reader(&mut self, at: usize) {
         let after_us = self.rng.after(4 * THINK_US);
         self.act_again(Who::Reader(at), after_us);
         let Reader { stream, node, asked, .. } = self.readers[at];
         if let Some(token) = asked {
-            // Somebody has read enough.
+            // Occasionally cancel the request.
             if self.has_faults && self.rng.one_in(200) {
                 self.pending.remove(&token);
                 let other = self.token(node);
@@ -80,7 +82,7 @@ impl Cluster {
         Op::Read(Read { target, create: None, start, clamp: false, may_follow: true, goes_on: next > 0, limits })
     }
 
-    /// Nobody answers any more, or not with records.
+    /// Moves the reader to another node after a lost or failed request.
     pub(super) fn read_elsewhere(&mut self, at: usize) {
         let node = self.whom_to_ask(self.readers[at].stream);
         let reader = &mut self.readers[at];
@@ -95,7 +97,8 @@ impl Cluster {
             if read.tail.seq_num < acked_before.max(next) {
                 let end = read.tail.seq_num;
                 return Err(format!(
-                    "a reader of s{stream} at {next} is told that it ends at {end}, behind {acked_before}"
+                    "a reader of s{stream} at {next} got tail {end}, but records up to {acked_before} were \
+                     acknowledged"
                 ));
             }
             return self.take_records(at, &read);
@@ -108,17 +111,17 @@ impl Cluster {
         if is_missing && acked_before.max(next) == 0 {
             return Ok(());
         }
-        Err(format!("a reader of s{stream} at {next} is answered {reply:?}"))
+        Err(format!("unexpected reply to a reader of s{stream} at {next}: {reply:?}"))
     }
 
     fn take_records(&mut self, at: usize, read: &ReadReply) -> Result<(), Broken> {
         let reader = &mut self.readers[at];
         let (stream, written) = (reader.stream, &mut self.streams[reader.stream]);
         let go_on = |next: &mut u64, at: u64| {
-            // What lies between was trimmed.
+            // A gap is allowed only if it was trimmed.
             let is_next = at == *next || (at > *next && at <= written.trimmed);
             let before = std::mem::replace(next, at);
-            if is_next { Ok(()) } else { Err(format!("a reader of s{stream} gets {at} and wants {before}")) }
+            if is_next { Ok(()) } else { Err(format!("a reader of s{stream} got record {at} but expected {before}")) }
         };
         for run in read.batches.iter().flat_map(|batch| &batch.runs) {
             for record in StoredRecords::new(run) {
@@ -130,14 +133,15 @@ impl Cluster {
                     continue;
                 }
                 let whose = payload::whose(&record, None);
-                let (attempt, place) = whose.ok_or_else(|| format!("s{stream} has what nobody sent"))?;
+                let (attempt, place) = whose.ok_or_else(|| format!("s{stream} has a record that no client sent"))?;
                 if place > 0 {
                     continue;
                 }
                 let before = written.read.insert(number, attempt);
                 let other = before.or_else(|| written.acked.get(&number).copied()).filter(|other| *other != attempt);
                 if other.is_some() || written.refused.contains(&attempt) {
-                    return Err(format!("a reader of s{stream} gets {attempt} at {number}, where {other:?} was told"));
+                    return Err(format!("a reader of s{stream} got attempt {attempt} at {number}, which was rejected or conflicts \
+                     with {other:?}"));
                 }
             }
         }
@@ -146,14 +150,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Proves that readers have got all there is.
+    /// Verifies that readers have received all acknowledged records.
     pub(super) fn check_readers(&self) -> Result<(), Broken> {
         let is_behind = |reader: &&Reader| reader.next < self.streams[reader.stream].acked_end;
         match self.readers.iter().find(is_behind) {
             Some(Reader { stream, node, asked, next, .. }) => {
                 let end = self.streams[*stream].acked_end;
                 Err(format!(
-                    "a reader of s{stream} has come to {next} of {end}, and waits for {asked:?} of node {node}"
+                    "a reader of s{stream} stopped at {next} of {end}, waiting for request {asked:?} on node \
+                     {node}"
                 ))
             }
             None => Ok(()),

@@ -1,7 +1,7 @@
-//! A node loses its disk for good, and another takes its place: as `millrace cluster replace` does it, step by step.
+//! Node replacement after permanent disk loss, following the steps of `millrace cluster replace`.
 //!
-//! All others refuse what the lost one says from one moment on. Then each begins again with the newcomer among its voters, whenever it
-//! comes to that. Nobody else is replaced before that is over.
+//! All surviving nodes fence the lost node at the same instant. Each then restarts, at a random time, with the
+//! replacement among its voters. No other node is replaced until this completes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::disk::Disk;
 use crate::payload::Attempt;
 
 impl Node {
-    /// Whether the disk of a replica has an attempt at this place, or had when it was lost.
+    /// Returns true if the replica's disk has the attempt at this position, or had it when the disk was lost.
     fn has(&self, replica: ReplicaId, attempt: Attempt, first: u64) -> bool {
         let lost = self.lost.as_ref().map(|(id, holds)| (*id, holds));
         let disks = [Some((self.config.voters.me, &self.holds)), lost];
@@ -27,7 +27,7 @@ impl Node {
         ReplicaId(self.config.voters.me.0 + 100)
     }
 
-    /// It begins with nothing, and as somebody else.
+    /// Resets the node to an empty disk and a new replica ID.
     pub(super) fn begin_anew(&mut self) {
         let old = self.config.voters.me;
         let new = self.successor_id();
@@ -41,14 +41,14 @@ impl Node {
         self.flipped.clear();
     }
 
-    /// Who had no say records when it has one in all groups: from then on it is one of them.
+    /// Clears the non-voting flags once the node votes in all groups, making it a regular member.
     pub(super) fn note_settled(&mut self) {
         let is_settled = self.is_settled();
         self.config.voters.is_newcomer &= !is_settled;
         self.config.voters.has_lost &= !is_settled;
     }
 
-    /// Whether it runs with the voters that are recorded, and has a say in all groups.
+    /// Returns true if the node runs with its recorded voters and votes in all groups.
     pub(super) fn is_settled(&self) -> bool {
         let shard = self.shard.as_ref().filter(|_| self.runs_with.all == self.config.voters.all);
         shard.is_some_and(|shard| shard.stats().groups.voting_count == shard.replicas().count() as u64)
@@ -56,17 +56,17 @@ impl Node {
 }
 
 impl Cluster {
-    /// Whether most of those that somebody counts have it on disk.
+    /// Returns true if a majority of `voters` has the attempt on disk.
     pub(super) fn is_on_majority(&self, voters: &Voters, attempt: Attempt, first: u64) -> bool {
         let holders = voters.voting().filter(|id| self.nodes.iter().any(|node| node.has(*id, attempt, first)));
         2 * holders.count() > voters.voting().count()
     }
 
-    /// Whether all have what they should, and the others have all of it without this one.
+    /// Returns true if all members have caught up and the cluster can lose this node's disk without losing data.
     pub(super) fn can_lose(&mut self, node: usize) -> bool {
         let members = self.members();
         let is_quiet = |at: &usize| self.nodes[*at].is_settled() && self.nodes[*at].config.voters.learners.is_empty();
-        // What two disks have lost, the third may not have.
+        // If two disks lose the same entry, the third may not have it.
         let is_first = self.flawed.is_none_or(|flawed| flawed == node);
         let is_missed = members.len() > 2 && members.contains(&node);
         let can_lose = self.growth == Growth::Done && is_first && is_missed && members.iter().all(is_quiet);

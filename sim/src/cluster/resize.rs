@@ -1,15 +1,17 @@
-//! Nodes come and go, as `millrace cluster add` and `remove` do it: a new one learns, and has a vote later. Nothing more changes before all
-//! run with that, and all groups are served.
+//! Membership changes as performed by `millrace cluster add` and `remove`.
+//!
+//! A new node joins as a learner and is promoted later. The next change starts only after all nodes run with the new
+//! configuration and all groups serve.
 
 use super::{Broken, Cluster, Node, What};
 
 impl Cluster {
-    /// Positions of the nodes that belong to it now.
+    /// Returns the indexes of the current members.
     pub(super) fn members(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_member).collect()
     }
 
-    /// The last node does not belong to it yet.
+    /// Starts the run with the last node outside the cluster.
     pub(super) fn begin_smaller(&mut self) {
         let last = self.nodes.len() - 1;
         self.nodes[last].is_member = false;
@@ -17,7 +19,7 @@ impl Cluster {
         self.soon(1_000_000, 0, What::Resize);
     }
 
-    /// The next step, if the last one is over.
+    /// Starts the next change if the previous one is complete.
     pub(super) fn resize(&mut self) {
         if self.is_over() {
             self.change();
@@ -26,7 +28,8 @@ impl Cluster {
         self.soon(after_us, 0, What::Resize);
     }
 
-    /// Whether all run with what is recorded, and an entry of the term is committed by that in all groups.
+    /// Returns true if all members run with the recorded configuration, and every group has committed an entry of the
+    /// current term under it.
     pub(super) fn is_over(&mut self) -> bool {
         self.nodes.iter_mut().for_each(Node::note_settled);
         let members = self.members();
@@ -48,7 +51,7 @@ impl Cluster {
         if !self.nodes[members[0]].config.voters.learners.is_empty() {
             self.record(None);
         } else if !self.has_faults {
-            // It stays as it is.
+            // No further changes once faults have ended.
         } else if !self.nodes[at].is_member {
             self.nodes[at].begin_anew();
             self.flawed = self.flawed.filter(|flawed| *flawed != at);
@@ -56,7 +59,7 @@ impl Cluster {
             self.record(Some(at));
             self.soon(1_000, at, What::Restart);
         } else if members.len() > self.nodes.len() / 2 + 1 && self.flawed.is_none_or(|flawed| flawed == at) {
-            // What is damaged elsewhere this one may have alone.
+            // Never remove a node while another is corrupt, because it may hold the only intact copy.
             self.nodes[at].is_member = false;
             self.record(None);
             let after_us = self.rng.between(1_000, 3_000_000);
@@ -64,7 +67,7 @@ impl Cluster {
         }
     }
 
-    /// All nodes record who belongs to it, and begin again some time.
+    /// Records the membership on all members, and schedules their restarts.
     fn record(&mut self, learner: Option<usize>) {
         let members = self.members();
         let ids: Vec<_> = members.iter().map(|at| self.nodes[*at].config.voters.me).collect();
@@ -79,7 +82,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the last step come to its end.
+    /// Runs until the last change completes.
     pub(super) fn finish_resizing(&mut self) -> Result<(), Broken> {
         for _ in 0..RESIZES_SECONDS_MAX {
             let has_learners = self.members().iter().any(|at| !self.nodes[*at].config.voters.learners.is_empty());
@@ -88,16 +91,16 @@ impl Cluster {
             }
             self.go_on(1_000_000)?;
         }
-        Err(format!("nodes come and go without an end:\n{}", self.doing()))
+        Err(format!("the membership change did not complete:\n{}", self.doing()))
     }
 
-    /// What each node is at, in words.
+    /// Describes the state of each member, for failure reports.
     pub(super) fn doing(&self) -> String {
         let of = |at: usize| {
             let Node { config, runs_with, shard, .. } = &self.nodes[at];
             let replicas: Vec<_> = shard.iter().flat_map(engine::shard::Shard::replicas).collect();
             let doing = shard.as_ref().map(engine::shard::Shard::doing);
-            format!("node {at} runs with {runs_with:?}, and {:?} is recorded: {replicas:?}, {doing:?}", config.voters)
+            format!("node {at} runs with {runs_with:?} and has recorded {:?}: {replicas:?}, {doing:?}", config.voters)
         };
         self.members().into_iter().map(of).collect::<Vec<_>>().join("\n")
     }

@@ -1,4 +1,4 @@
-//! Many clusters, a seed each, and what came of them together.
+//! Runs one cluster per seed and aggregates the results.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,17 +15,17 @@ use super::{Cluster, Counts};
 use crate::bucket::TierCounts;
 use crate::run::catch;
 
-/// What came of one seed.
+/// The result of one seed.
 #[derive(Debug)]
 pub(crate) struct Lived {
     pub(crate) simulated_us: u64,
     pub(crate) broken: Option<String>,
     pub(super) counts: Counts,
-    /// Of every state that replicas have agreed on.
+    /// Digest of each group's state after each applied entry.
     pub(super) digests: BTreeMap<(GroupId, u64), u32>,
 }
 
-/// Lives through one seed. Call [`crate::run::catch_panics`] before.
+/// Runs one seed. Call [`crate::run::catch_panics`] first.
 pub(crate) fn run(
     seed: u64,
     nodes_count: u16,
@@ -50,31 +50,33 @@ pub(crate) fn run(
     Lived { simulated_us, broken, counts, digests }
 }
 
-/// Of so many seeds one begins with a single node, which the others join, and in another nodes come and go.
+/// One seed in this many grows a cluster from a single node, and another adds and removes nodes.
 const GROWS: u64 = 5;
-/// Of so many of the others one has logs that get full. Not of those: here nobody waits with a vote until the new node has all.
+/// One in this many of the remaining seeds fills the logs. Membership runs are excluded because the simulated operator
+/// does not wait for a new node to catch up before promoting it.
 const FLOODS: u64 = 3;
 
-/// What to run.
+/// Parameters of a range of runs.
 #[derive(Debug)]
 pub(crate) struct Seeds {
-    /// From one to before another.
+    /// Half-open range of seeds.
     pub(crate) seeds: (u64, u64),
     pub(crate) nodes: u16,
-    /// Simulated, before faults stop.
+    /// Simulated minutes of fault injection.
     pub(crate) minutes: u64,
-    /// Threads.
+    /// Number of threads.
     pub(crate) jobs: usize,
-    /// No seed is begun later.
+    /// Wall-clock time after which no new seed starts.
     pub(crate) within: Option<Duration>,
-    /// Each, to compare.
+    /// Runs each seed twice to check determinism.
     pub(crate) twice: bool,
     pub(crate) has_tier: bool,
     pub(crate) procedure: Option<Procedure>,
 }
 
 impl Seeds {
-    /// Gives them to `run` until it says that one was not lived through. The first gets the file for its trace; `begin` is called on each thread before.
+    /// Calls `run` for each seed until it returns false. The first seed receives the trace file. `init_thread` is
+    /// called on each thread first.
     pub(crate) fn each(
         &self,
         trace: Option<File>,
@@ -90,7 +92,7 @@ impl Seeds {
                 if seed >= self.seeds.1 || is_broken.load(Ordering::Relaxed) {
                     break;
                 }
-                let trace = trace.lock().expect("nothing panics under it").take();
+                let trace = trace.lock().expect("lock is not poisoned").take();
                 is_broken.fetch_or(!run(seed, trace), Ordering::Relaxed);
             }
         };
@@ -99,7 +101,7 @@ impl Seeds {
     }
 }
 
-/// Runs them as clusters; see [`Seeds::each`].
+/// Runs the cluster simulation for each seed; see [`SeedRange::for_each`].
 pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Sync) -> ExitCode {
     let &Seeds { nodes, minutes, jobs, twice, has_tier, procedure, .. } = all;
     let (started, total) = (Instant::now(), Mutex::new((0, Counts::default())));
@@ -108,14 +110,14 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
         let is_other = || twice && run(seed, nodes, minutes, has_tier, procedure, None).digests != lived.digests;
         let broken = lived.broken.clone().or_else(|| is_other().then(|| "two runs differ".to_owned()));
         if let Some(what) = &broken {
-            println!("seed {seed} of {nodes} nodes, after {} ms: BROKEN RULE\n  {what}", lived.simulated_us / 1000);
+            println!("seed {seed} of {nodes} nodes, after {} ms: INVARIANT VIOLATED\n  {what}", lived.simulated_us / 1000);
             println!(
-                "\nto see it again:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}{}\n",
+                "\nto reproduce:\n  millrace sim --nodes {nodes} --seed {seed} --minutes {minutes}{}{}\n",
                 if has_tier { " --tier" } else { "" },
                 procedure.map(|procedure| format!(" --operator {procedure:?}").to_lowercase()).unwrap_or_default()
             );
         }
-        let mut total = total.lock().expect("nothing panics under it");
+        let mut total = total.lock().expect("lock is not poisoned");
         total.0 += lived.simulated_us;
         total.1.add(lived.counts);
         broken.is_none()
@@ -144,14 +146,15 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
             deleted,
             merged,
         },
-    ) = total.into_inner().expect("nothing panics under it");
+    ) = total.into_inner().expect("lock is not poisoned");
     let (hours, seconds) = (simulated_us as f64 / 3.6e9, started.elapsed().as_secs_f64().max(0.001));
     let speed = hours * 3600.0 / seconds / jobs as f64;
     println!(
-        "{hours:.1} simulated hours of {nodes} nodes in {seconds:.1} s: {speed:.0} times real time on each thread"
+        "{hours:.1} simulated hours of {nodes} nodes in {seconds:.1} s: {speed:.0} times real time per thread"
     );
     println!(
-        "{acks} appends acknowledged, {refusals} refused, {messages} messages, {terms} terms, {copies} groups copied"
+        "{acks} appends acknowledged, {refusals} rejected, {messages} messages, {terms} terms, {copies} \
+         snapshots installed"
     );
     if has_tier {
         println!("{chunks} chunks stored in the tier, {tier_reads} reads from it, {merged} merges, {deleted} deleted");
@@ -159,12 +162,13 @@ pub(crate) fn run_seeds(all: &Seeds, trace: Option<File>, begin: impl Fn() + Syn
     if procedure.is_some() {
         println!("{steps_interrupted} membership commands interrupted, {backups_restored} backups restored");
     }
-    println!("{leases} leases given; {resumed} times a session went on with another node");
+    println!("{leases} leases granted; {resumed} sessions resumed on another node");
     println!(
-        "{recalled} appends whose node was not heard of again; of {known} another one knew what had become of them"
+        "{recalled} forwarded appends lost contact with the leader; {known} outcomes resolved from the log"
     );
     println!(
-        "{} faults: {kills} kills, {cuts} cuts, {pauses} pauses, {replaced} disks lost, {damaged} logs damaged",
+        "{} faults: {kills} kills, {cuts} partitions, {pauses} pauses, {replaced} disks lost, {damaged} logs \
+         corrupted",
         kills + cuts + pauses + replaced + damaged
     );
     code

@@ -1,9 +1,9 @@
-//! Append sessions, as the server has them (`server/src/http/append_session.rs`): several inputs are under way at a time, in order, and their
-//! answers are looked at in that order, now and then.
+//! Append sessions as the server implements them: inputs are pipelined in order, and their replies are processed
+//! periodically in the same order.
 //!
-//! When the first input that is not acknowledged is refused since another node leads, none behind it is done either: all of them are sent
-//! again, elsewhere and as another session. Whatever happens, the inputs of a session lie in its stream in their order, each once, and
-//! none behind one that is missing.
+//! If the first unacknowledged input is rejected because of a leader change, no later input was applied either. All of
+//! them are resent to another node in a new session. In every case, a session's inputs must be stored in order, each
+//! once, and none after a missing one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,21 +15,21 @@ use super::passed::Alive;
 use super::{Asked, Broken, Cluster, Who};
 use crate::payload::Attempt;
 
-/// A session as its client has it.
+/// Client-side state of an append session.
 pub(super) struct Session {
-    /// Among all that there ever were.
+    /// Unique number of the session within the run.
     number: u64,
     stream: usize,
     node: usize,
-    /// The node that its client talks to, when that is another one.
+    /// The node that forwards the session, if any.
     through: Option<Alive>,
-    /// Of the node, when it was asked first.
+    /// Incarnation of `node` when the session started.
     life: u32,
-    /// As that node knows it.
+    /// Session ID as known to `node`.
     id: SessionId,
-    /// What is not acknowledged, in order.
+    /// Unacknowledged inputs, in order.
     inputs: VecDeque<Input>,
-    /// What was given to it.
+    /// Number of inputs submitted so far.
     inputs_count: u64,
 }
 
@@ -53,7 +53,7 @@ impl Cluster {
         SessionId { front: 0, number: self.last_token }
     }
 
-    /// Gives a session more to append, then looks at the answers: so what comes behind a failure may be sent before that is known.
+    /// Submits more inputs and then processes replies, so inputs can be sent after a failure that is not yet noticed.
     pub(super) fn drive_session(&mut self, at: usize) {
         let is_slow = self.rng.one_in(10);
         let after_us = if is_slow { self.rng.between(100_000, 6_000_000) } else { self.rng.after(2 * THINK_US) };
@@ -81,7 +81,7 @@ impl Cluster {
         self.take_answers(at);
     }
 
-    /// The link over which a session went is gone, while both of its ends go on.
+    /// Breaks the connection that carries a forwarded session, while both nodes keep running.
     fn break_session(&mut self, at: usize) {
         let session = &self.sessions[at];
         if session.through.is_none_or(|through| !self.is_alive(through)) {
@@ -106,7 +106,7 @@ impl Cluster {
         append.session = Some(id);
         self.pass(through, attempt, &mut append);
         if self.rng.one_in(100) {
-            // It fails, unless the stream is empty.
+            // This condition fails unless the stream is empty.
             append.match_seq_num = Some(0);
         }
         self.streams[stream].inputs.insert(attempt, place);
@@ -115,21 +115,21 @@ impl Cluster {
         self.ask(node, attempt, Op::Append(append));
     }
 
-    /// Takes down what became of an input. Nobody waits for those that were sent again.
+    /// Records the outcome of an input. Replies to inputs that were already resent are ignored.
     pub(super) fn input_answered(&mut self, at: usize, attempt: Attempt, fate: Fate) -> Result<(), Broken> {
         let inputs = &mut self.sessions[at].inputs;
         let Some(place) = inputs.iter().position(|input| input.attempt == attempt) else { return Ok(()) };
-        // Of one before nobody may know, when another replica was copied meanwhile.
+        // The outcome of an earlier input can be unknown if a replica installed a snapshot meanwhile.
         let is_told = |input: &&Input| !matches!(input.fate, Some(Fate::Appended | Fate::Open));
         let before = inputs.range(..place).find(is_told);
         if let Some(Input { attempt: before, fate: other, .. }) = before.filter(|_| fate == Fate::Appended) {
-            return Err(format!("a session has attempt {attempt} acknowledged behind {before}, which is {other:?}"));
+            return Err(format!("a session acknowledged attempt {attempt} after attempt {before}, whose outcome is {other:?}"));
         }
         inputs[place].fate = Some(fate);
         Ok(())
     }
 
-    /// Nobody knows what became of an input.
+    /// Marks the outcome of an input as unknown.
     pub(super) fn input_lost(&mut self, at: usize, attempt: Attempt) {
         let inputs = &mut self.sessions[at].inputs;
         inputs.iter_mut().filter(|input| input.attempt == attempt).for_each(|input| input.fate = Some(Fate::Open));
@@ -162,7 +162,7 @@ impl Cluster {
         }
     }
 
-    /// Sends all that is not acknowledged again, as another session.
+    /// Resends all unacknowledged inputs in a new session.
     fn go_on_elsewhere(&mut self, at: usize) {
         let node = self.whom_to_ask(self.sessions[at].stream);
         if self.nodes[node].shard.is_none() {
@@ -187,25 +187,26 @@ impl Cluster {
 }
 
 impl Written {
-    /// Proves that inputs of sessions are in their order, each once, and none behind one that is missing. `found` is what is in the stream.
+    /// Verifies that session inputs are stored in order, each once, and none after a missing one. `found` is the
+    /// content of the stream.
     pub(super) fn check_sessions(&self, found: &BTreeMap<Attempt, u64>) -> Result<(), Broken> {
         let mut there = BTreeMap::<Place, u64>::new();
         for (attempt, first) in found {
             if let Some(place) = self.inputs.get(attempt)
                 && let Some(other) = there.insert(*place, *first)
             {
-                return Err(format!("input {place:?} of a session is at {other} and at {first}"));
+                return Err(format!("session input {place:?} is stored at both {other} and {first}"));
             }
         }
         let mut before = None;
         for ((session, place), first) in there {
             let is_next = match before {
                 Some((last, at, behind)) if last == session => place == at + 1 && first > behind,
-                // A trim may have taken those before it.
+                // A trim may have removed the earlier inputs.
                 Some(_) | None => place == 0 || self.trimmed > 0,
             };
             if !is_next {
-                return Err(format!("input {place} of session {session} is at {first}, and before that {before:?}"));
+                return Err(format!("input {place} of session {session} is at {first}, out of order after {before:?}"));
             }
             before = Some((session, place, first));
         }

@@ -1,7 +1,8 @@
-//! Access tokens, issued and revoked through whatever node: which of them the fronts of each node see.
+//! Access tokens issued and revoked through random nodes, and their visibility to each node's workers.
 //!
-//! The node that answers shows at that moment what it says. Another one does once it has caught up: it asks for the last entry that anybody
-//! was told of, and waits until it has applied that, as fronts do before they refuse a token that they do not know.
+//! The node that acknowledges a change must already have published it. Any other node must publish it after catching
+//! up: it queries the last acknowledged entry and waits until it has applied that entry, as workers do before they
+//! reject an unknown token.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use model::{AccessToken, Failure, GroupId, Scope, SecretHash, TokenId};
 use super::clients::THINK_US;
 use super::{Asked, Broken, Cluster, Who};
 
-/// What was told of tokens, each with when. Ids are used once.
+/// Acknowledged token changes, each with its acknowledgement time. IDs are never reused.
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
     is_asking: bool,
@@ -20,12 +21,12 @@ pub(super) struct Tokens {
     revoked: BTreeMap<TokenId, u64>,
 }
 
-/// What is wanted of a node.
+/// An in-flight token operation.
 #[derive(Debug)]
 pub(super) enum TokenWish {
     Issue(TokenId),
     Revoke(TokenId),
-    /// The last entry, and then that another node has it. With when this began.
+    /// Query for the last entry, followed by `CatchUp` on another node. Both carry the start time.
     LastEntry(u64),
     CatchUp(u64),
 }
@@ -45,7 +46,7 @@ impl Cluster {
             let op = Op::AppliedIndex { group: GroupId::METADATA };
             self.ask_of_tokens(node, TokenWish::LastEntry(self.now_us), op);
         } else if let Some(id) = revoked {
-            // From now on it may be gone.
+            // The token may disappear at any time from now on.
             self.tokens.in_force.remove(&id);
             let op = Op::RevokeToken { id: id.clone(), last_administrator: LastAdministrator::MayGo };
             self.ask_of_tokens(node, TokenWish::Revoke(id), op);
@@ -92,12 +93,12 @@ impl Cluster {
                 return Ok(());
             }
             (TokenWish::CatchUp(since_us), Reply::Done) => return self.check_tokens(node, since_us),
-            (wish, reply) => return Err(format!("{wish:?} is answered {reply:?}")),
+            (wish, reply) => return Err(format!("unexpected reply to {wish:?}: {reply:?}")),
         }
         self.check_tokens(node, now_us)
     }
 
-    /// Proves that a node shows what was told of tokens up to then.
+    /// Verifies that a node has published all token changes acknowledged by `up_to_us`.
     fn check_tokens(&self, node: usize, up_to_us: u64) -> Result<(), Broken> {
         let shown = &self.nodes[node].tokens;
         let told = |tokens: &BTreeMap<TokenId, u64>, is_shown: bool| {
@@ -105,12 +106,12 @@ impl Cluster {
             known.find(|(id, _)| shown.contains(*id) != is_shown).map(|(id, _)| id.clone())
         };
         if let Some(id) = told(&self.tokens.revoked, false) {
-            return Err(format!("node {node} shows token {id}, which was revoked"));
+            return Err(format!("node {node} still publishes token {id}, which was revoked"));
         }
-        told(&self.tokens.in_force, true).map_or(Ok(()), |id| Err(format!("node {node} does not show token {id}")))
+        told(&self.tokens.in_force, true).map_or(Ok(()), |id| Err(format!("node {node} has not published token {id}")))
     }
 
-    /// What a node's fronts see from now on.
+    /// Applies a change to the tokens that a node's workers see.
     pub(super) fn show_token(&mut self, node: usize, change: TokenChange) {
         let shown = &mut self.nodes[node].tokens;
         match change {
@@ -120,5 +121,5 @@ impl Cluster {
     }
 }
 
-/// When there are more, some are revoked.
+/// Number of active tokens above which some are revoked.
 const TOKENS_MAX: usize = 2;

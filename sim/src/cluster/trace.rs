@@ -1,4 +1,4 @@
-//! All that the shards of a cluster hear and do, a line each, for whoever has to find out why a rule was broken.
+//! Text trace of every event and effect in a cluster run, one per line, for debugging invariant violations.
 
 use std::fmt::{self, Debug, Write as _};
 use std::fs::File;
@@ -6,24 +6,24 @@ use std::io::{BufWriter, Write as _};
 
 use super::Cluster;
 
-/// Where the lines go.
+/// Output file of the trace.
 pub(crate) type Trace = BufWriter<File>;
 
 impl Cluster {
-    /// Writes down that a node hears or does something, if anybody wants to know.
+    /// Traces an event or effect of a node, if tracing is enabled.
     pub(super) fn trace(&mut self, node: usize, verb: &str, what: &dyn Debug) {
         self.trace.iter_mut().for_each(|trace| write_line(trace, self.now_us, format_args!("n{node} {verb}"), what));
     }
 }
 
-/// Writes down who does what, and when.
+/// Writes one timestamped line.
 pub(crate) fn write_line(trace: &mut Trace, now_us: u64, who_does: fmt::Arguments<'_>, what: &dyn Debug) {
     let mut line = Line(format!("{}.{:06} {who_does} ", now_us / 1_000_000, now_us % 1_000_000));
     let rest = if write!(line, "{what:?}").is_ok() { "" } else { "..." };
-    writeln!(trace, "{}{rest}", line.0).expect("the trace can be written");
+    writeln!(trace, "{}{rest}", line.0).expect("failed to write the trace");
 }
 
-/// Takes only the beginning of what is long: records may be a MiB.
+/// A line buffer that truncates long output, because records can be as large as 1 MiB.
 struct Line(String);
 
 impl fmt::Write for Line {

@@ -1,4 +1,4 @@
-//! Whose record is it: from the hash of a body to the append that sent it.
+//! Index from the hash of a record body to the append that sent it.
 
 use super::{BodyHash, Call, OpId, StreamHistory};
 
@@ -9,12 +9,12 @@ pub(super) struct Bodies {
     sent: Vec<Sent>,
 }
 
-/// A record as it was sent.
+/// A record as sent by a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sent {
     body: BodyHash,
     pub(super) op: OpId,
-    /// Its place in the batch.
+    /// Index of the record in its batch.
     pub(super) place: u32,
 }
 
@@ -35,7 +35,7 @@ impl Bodies {
         Self { sent }
     }
 
-    /// All records with this body, by the time of their start. More than one only for bodies of commands.
+    /// Returns all records with this body, in start order. Only command bodies can have more than one.
     pub(super) fn senders(&self, body: BodyHash) -> &[Sent] {
         let start = self.sent.partition_point(|sent| sent.body < body);
         let count = self.sent[start..].iter().take_while(|sent| sent.body == body).count();

@@ -1,18 +1,20 @@
-//! Could a linearizable stream have answered so? In n log n for n operations and records that were read.
+//! Linearizability check of one stream, in O(n log n) for n operations and records read.
 //!
-//! Acks and reads tell where appends are. So, other than for a register or a queue, the order of appends is given and
-//! nothing has to be searched for: each operation that knows the stream's length belongs between two appends of that order,
-//! and a history is good when no operation that ended before another began belongs behind it. That is one sweep over time.
+//! Acks and reads reveal the position of each append. Unlike for a register or a queue, the order of appends is
+//! therefore known and no search is needed. Each operation that observes the stream's length belongs between two
+//! appends in that order. The history is linearizable if no operation is ordered after one that started after it ended,
+//! which a single sweep over time decides.
 //!
-//! It accepts every history of a linearizable stream. It can miss a violation where a history leaves room for doubt:
-//! - Appends without an answer whose records nobody read. They may be anywhere that has room. That their sizes add up to all
-//!   holes together is checked, for up to 127 records; which of them was in which hole is not searched for, nor whether the
-//!   token that one demanded was in force there.
-//! - Tokens set by such appends: every operation to which one of them matters is accepted.
-//! - A read that ends before the tail without telling one, as a limit makes it do: it proves no absence.
-//! - A trim that has no effect, or trimmed records that come back: S2 promises no time for either.
+//! The checker accepts every linearizable history. It can miss a violation where the history is ambiguous:
 //!
-//! A final read of everything, after the last append, closes the first two.
+//! - Indefinite appends whose records were never read may be in any gap that fits. The checker verifies that their
+//!   sizes can add up to the total size of all gaps, for up to 127 records. It does not search for an assignment to
+//!   individual gaps, or check their fencing tokens.
+//! - If such an append sets a token, every operation that depends on that token is accepted.
+//! - A read that stops at a limit without reporting a tail is no evidence that later records are absent.
+//! - A trim may have no effect, and trimmed records may reappear, because S2 guarantees no timing for trims.
+//!
+//! A final read of the whole stream, after the last append, removes the first two ambiguities.
 
 use std::ops::AddAssign;
 
@@ -22,18 +24,18 @@ use super::sweep::Sweep;
 use super::violation::{Rule, Violation};
 use super::{Op, Outcome, StreamHistory};
 
-/// What a sound history held.
+/// Statistics of a valid history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Operations.
+    /// Number of operations.
     pub operations: u64,
-    /// Length of the stream as far as anybody knows.
+    /// Known length of the stream.
     pub records: u64,
-    /// Records that reads returned, each as often as it was returned.
+    /// Number of records returned by reads, counting repeats.
     pub records_read: u64,
-    /// Appends without an answer that turned out to be in the stream.
+    /// Number of indefinite appends that were found in the stream.
     pub unknown_found: u64,
-    /// Appends without an answer that nobody saw.
+    /// Number of indefinite appends that no reader saw.
     pub unknown_unseen: u64,
 }
 
@@ -50,7 +52,8 @@ impl AddAssign for Summary {
 /// Checks one incarnation of a stream.
 ///
 /// # Errors
-/// The first contradiction that was found.
+///
+/// Returns the first violation found.
 pub fn check(history: &StreamHistory) -> Result<Summary, Box<Violation>> {
     let slots = Slots::of(history)?;
     let fences = Fences::of(history, &slots);
@@ -72,7 +75,7 @@ pub fn check(history: &StreamHistory) -> Result<Summary, Box<Violation>> {
     Ok(summary)
 }
 
-/// Every append in the stream that demanded a token follows a command that set it.
+/// Checks that every stored append with a fencing condition follows a command that set its token.
 fn tokens_were_in_force(
     history: &StreamHistory,
     slots: &Slots<'_>,
@@ -87,7 +90,7 @@ fn tokens_were_in_force(
         let in_force = fences.at(start);
         let is_hidden = sweep.unknown(in_force.since, start) > 0 && fences.may_be_set(demanded, u64::MAX);
         if in_force.token != demanded && !is_hidden {
-            let sentence = format!("an append that demanded another token than {:?} begins at {start}", in_force.token);
+            let sentence = format!("an append starts at {start}, but it expected a different token than the active {:?}", in_force.token);
             let fence = in_force.set_by.map(|fence| history.op(fence));
             return Err(Violation::new(Rule::FencingHolds, sentence, fence.into_iter().chain([op])));
         }
@@ -96,7 +99,7 @@ fn tokens_were_in_force(
 }
 
 impl Op {
-    /// The last time at which the operation is known to have been under way; for ever without an answer.
+    /// Returns the finish time, or `u64::MAX` if the operation never finished.
     pub(super) fn ended(&self) -> u64 {
         self.finished.as_ref().map_or(u64::MAX, |(at, _)| *at)
     }

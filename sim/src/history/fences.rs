@@ -1,4 +1,4 @@
-//! Which fencing token was in force where, as far as the places of fence commands are known.
+//! The active fencing token at each position of a stream, as far as the positions of fence commands are known.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use super::{Op, OpId, StreamHistory};
 /// The fence commands of a stream.
 #[derive(Debug)]
 pub(super) struct Fences<'a> {
-    /// Those whose place is known, in the stream's order.
+    /// Commands with a known position, in stream order.
     placed: Vec<Fence<'a>>,
-    /// For each token, the stretches of lengths of the stream at which it was in force, in order; both ends included.
+    /// For each token, the inclusive ranges of stream lengths at which it was active, in order.
     in_force: BTreeMap<&'a str, Vec<(u64, u64)>>,
-    /// Tokens of commands that may be anywhere or nowhere, with the time at which the first of each was started.
+    /// Tokens of commands with an unknown position and outcome, each with its earliest start time.
     unplaced: BTreeMap<&'a str, u64>,
 }
 
@@ -24,13 +24,13 @@ struct Fence<'a> {
     op: OpId,
 }
 
-/// The token that the last known fence command before a place has set.
+/// The token set by the last known fence command before a position.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InForce<'a> {
     pub(super) token: &'a str,
-    /// Length of the stream from which on it is in force.
+    /// Stream length from which the token is active.
     pub(super) since: u64,
-    /// `None` for the empty token that every stream begins with.
+    /// The fence command, or `None` for the initial empty token.
     pub(super) set_by: Option<OpId>,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Fences<'a> {
         Self { placed, in_force, unplaced }
     }
 
-    /// The token in force for an append that begins at `start`, if no command of unknown place lies between.
+    /// Returns the active token for an append at `start`, ignoring commands with an unknown position.
     pub(super) fn at(&self, start: u64) -> InForce<'a> {
         let count = self.placed.partition_point(|fence| fence.end <= start);
         match self.placed[..count].last() {
@@ -66,7 +66,7 @@ impl<'a> Fences<'a> {
         }
     }
 
-    /// The least length of the stream within `low..=high` at which `token` was in force, by commands of known place.
+    /// Returns the smallest stream length in `low..=high` at which a command with a known position made `token` active.
     pub(super) fn first_in_force(&self, token: &str, low: u64, high: u64) -> Option<u64> {
         let stretches = self.in_force.get(token)?;
         let (from, _) = stretches.get(stretches.partition_point(|(_, to)| *to < low))?;
@@ -74,7 +74,7 @@ impl<'a> Fences<'a> {
         (first <= high).then_some(first)
     }
 
-    /// Whether a command of unknown place, started before `time`, sets `token`.
+    /// Returns true if a command with an unknown position that started before `time` sets `token`.
     pub(super) fn may_be_set(&self, token: &str, time: u64) -> bool {
         self.unplaced.get(token).is_some_and(|started| *started < time)
     }

@@ -1,11 +1,14 @@
-//! A history in the format of `s2-porcupine`, S2's own checker of linearizability: one JSON object per line, one file per
-//! stream.
+//! Export of a history for `s2-porcupine`, S2's linearizability checker: one JSON object per line, one file per stream.
 //!
-//! Its model knows less than ours and its search is exponential, so this is for a second opinion on small histories. It has
-//! reads from the first record to the tail only, each with a hash over all bodies ([`chain`]); other reads are left out.
-//! Its streams begin without a token rather than with the empty one, so the demand of an empty token is left out.
-//! It knows nothing of trims: a history in which a trim had an effect yields no reads. A client goes on under another number
-//! after an append without an answer, whose failure is written at the end: until then it may still take effect.
+//! That checker has a weaker model and an exponential search, so use it to cross-check small histories. The export
+//! adapts to its model:
+//!
+//! - It supports only reads from the first record to the tail, each with a hash over all bodies ([`chain`]). Other
+//!   reads are omitted.
+//! - Its streams start with no token instead of the empty token, so a condition on the empty token is omitted.
+//! - It has no trims, so a history in which a trim took effect yields no reads.
+//! - After an indefinite append, the client continues under a new ID. The failure is written at the end of the file,
+//!   because the append can take effect until then.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -17,7 +20,8 @@ use super::{Append, BodyHash, Call, Op, Outcome, ReadAnswer, StreamHistory};
 /// Writes the history of one stream.
 ///
 /// # Errors
-/// Those of `out`.
+///
+/// Returns any I/O error of `out`.
 pub fn write_jsonl(history: &StreamHistory, out: &mut impl Write) -> io::Result<()> {
     let mut clients = Clients::default();
     for (op, is_start) in events(history) {
@@ -38,14 +42,15 @@ pub fn write_jsonl(history: &StreamHistory, out: &mut impl Write) -> io::Result<
     Ok(())
 }
 
-/// Hash over all bodies of a stream, one record further: XXH3-64 of the body's hash in little endian, seeded with the hash
-/// so far, which is 0 for an empty stream.
+/// Extends the hash over all bodies of a stream by one record.
+///
+/// The result is XXH3-64 of the little-endian body hash, seeded with the previous hash, which is 0 for an empty stream.
 #[must_use]
 pub fn chain(so_far: u64, body: BodyHash) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(&body.0.to_le_bytes(), so_far)
 }
 
-/// Starts and finishes in their order.
+/// Returns all starts and finishes in time order.
 fn events(history: &StreamHistory) -> impl Iterator<Item = (&Op, bool)> {
     let mut events: Vec<(u64, &Op, bool)> = Vec::with_capacity(history.ops().len() * 2);
     for op in history.ops() {
@@ -58,12 +63,12 @@ fn events(history: &StreamHistory) -> impl Iterator<Item = (&Op, bool)> {
     events.into_iter().map(|(_, op, is_start)| (op, is_start))
 }
 
-/// The numbers under which clients appear: each has one operation at a time.
+/// Allocates exported client IDs such that each ID has one operation at a time.
 #[derive(Debug, Default)]
 struct Clients {
     current: BTreeMap<u64, u64>,
     next: u64,
-    /// By operation.
+    /// Exported client ID of each operation.
     of_ops: BTreeMap<u32, u64>,
 }
 
@@ -114,7 +119,7 @@ enum Start<'a> {
 }
 
 impl<'a> Start<'a> {
-    /// `None` for what the format cannot tell.
+    /// Returns `None` for an operation that the format cannot express.
     fn of(op: &'a Op) -> Option<Self> {
         match &op.call {
             Call::Append(Append { bodies, match_seq_num, fencing_token, sets_fencing_token, trims_to: _ }) => {
@@ -144,7 +149,7 @@ enum Finish {
 }
 
 impl Finish {
-    /// `None` for an append without an answer, and for what the format cannot tell.
+    /// Returns `None` for an indefinite append, and for an outcome that the format cannot express.
     fn of(op: &Op) -> Option<Self> {
         match op.outcome()? {
             Outcome::Appended(ack) => Some(Self::AppendSuccess { tail: ack.end }),
@@ -160,7 +165,7 @@ impl Finish {
             Outcome::Failed => match op.call {
                 Call::Read { .. } => Some(Self::ReadFailure),
                 Call::CheckTail => Some(Self::CheckTailFailure),
-                Call::Append(_) => unreachable!("an append does not end so"),
+                Call::Append(_) => unreachable!("an append cannot have the outcome `Failed`"),
             },
         }
     }

@@ -1,4 +1,5 @@
-//! Histories by chance: those of a linearizable stream are called good, and the same with one lie in them bad.
+//! Randomized tests: histories of a linearizable stream must pass the check, and must fail it after one anomaly is
+//! injected.
 
 use super::*;
 
@@ -27,17 +28,17 @@ impl Dice {
     }
 }
 
-/// A linearizable stream and its clients. An operation is started, takes effect, and finishes, each at a time of its own;
-/// appends whose client gave up may still take effect.
+/// A linearizable stream and its clients. An operation starts, takes effect and finishes at three separate times. An
+/// append can still take effect after its client has abandoned it.
 struct Model {
     dice: Dice,
     history: StreamHistory,
     contents: Vec<(BodyHash, u64)>,
     token: String,
     trim_point: u64,
-    /// Started and not finished; with the outcome once it took effect.
+    /// Unfinished operations, each with its outcome once it has taken effect.
     in_flight: Vec<(OpId, Option<Outcome>)>,
-    /// Without a client that waits, and without effect so far.
+    /// Abandoned appends that have not taken effect yet.
     abandoned: Vec<OpId>,
     names: u64,
 }
@@ -79,7 +80,7 @@ impl Model {
         let tail = self.contents.len() as u64;
         match self.dice.below(4) {
             0 => Call::CheckTail,
-            // Not from everywhere: what is read grows with the square of the history otherwise.
+            // Start near the tail, or the amount read would grow quadratically with the history.
             1 => Call::Read { from: (tail + 2).saturating_sub(self.dice.below(200)) },
             _ => Call::Append(self.append(tail)),
         }
@@ -152,7 +153,7 @@ impl Model {
         }
     }
 
-    /// Lets an operation take effect.
+    /// Applies an operation to the model.
     fn effect(&mut self, op: OpId) -> Outcome {
         let tail = self.contents.len() as u64;
         match self.history.op(op).call.clone() {
@@ -203,7 +204,7 @@ fn histories_of_a_linearizable_stream_are_good() {
     }
     assert!(
         total.unknown_found > 1000 && total.unknown_unseen > 1000,
-        "doubt is worth a test only if it arises: {total:?}"
+        "the histories must contain enough indefinite appends: {total:?}"
     );
 }
 
@@ -211,12 +212,12 @@ fn histories_of_a_linearizable_stream_are_good() {
 fn a_lie_in_a_history_is_found() {
     let lies: [(&str, Lie); 7] = [
         ("an acknowledged append is dropped", drop_an_append),
-        ("two records change places", swap_two),
-        ("a record is there twice", double_a_record),
+        ("two records are swapped", swap_two),
+        ("a record is duplicated", double_a_record),
         ("a tail is too high", raise_a_tail),
         ("a tail is too low", lower_a_tail),
-        ("a body is another", change_a_body),
-        ("a refused append is there", refuse_what_was_read),
+        ("a body is changed", change_a_body),
+        ("a rejected append is read", refuse_what_was_read),
     ];
     for (what, lie) in lies {
         let mut told = 0;
@@ -226,21 +227,21 @@ fn a_lie_in_a_history_is_found() {
             if lie(&mut history, &mut dice).is_some() {
                 told += 1;
                 let verdict = check(&history);
-                assert!(verdict.is_err(), "seed {seed}: not noticed: {what}");
+                assert!(verdict.is_err(), "seed {seed}: anomaly not detected: {what}");
             }
         }
-        assert!(told > 200, "{what}: only {told} histories had room for it");
+        assert!(told > 200, "{what}: could be injected into only {told} histories");
     }
 }
 
-/// Puts one lie into a history; `None` when there is no room for it.
+/// Injects one anomaly into a history. Returns `None` if the history has no suitable operation.
 type Lie = fn(&mut StreamHistory, &mut Dice) -> Option<()>;
 
 fn acked(history: &StreamHistory) -> Vec<(OpId, Ack)> {
     history.ops.iter().filter_map(|op| Some((op.id, op.ack()?))).collect()
 }
 
-/// Reads with records, with their index.
+/// Returns the non-empty reads and their IDs.
 fn reads(history: &StreamHistory) -> Vec<(OpId, ReadAnswer)> {
     let answer = |op: &Op| match op.outcome() {
         Some(Outcome::Read(answer)) if !answer.records.is_empty() => Some((op.id, answer.clone())),
@@ -250,10 +251,10 @@ fn reads(history: &StreamHistory) -> Vec<(OpId, ReadAnswer)> {
 }
 
 fn set_answer(history: &mut StreamHistory, op: OpId, answer: ReadAnswer) {
-    history.ops[op.index()].finished.as_mut().expect("was answered").1 = Outcome::Read(answer);
+    history.ops[op.index()].finished.as_mut().expect("the read has finished").1 = Outcome::Read(answer);
 }
 
-/// A read that began after an ack, and the ack, whose batch it returned as a whole.
+/// Picks an acknowledged append and a read that started after the ack and returned the whole batch.
 fn read_of_acked(history: &StreamHistory, dice: &mut Dice) -> Option<(OpId, ReadAnswer, OpId, Ack)> {
     let acked = acked(history);
     let mut found = Vec::new();
@@ -346,7 +347,7 @@ fn refuse_what_was_read(history: &mut StreamHistory, dice: &mut Dice) -> Option<
     Some(())
 }
 
-/// A figure, not a test: `cargo test --release -p millrace-sim -- --ignored --nocapture millions`.
+/// A benchmark: `cargo test --release -p millrace-sim -- --ignored --nocapture millions`.
 #[test]
 #[ignore = "prints how long a million operations take"]
 fn millions_of_operations_are_checked_in_seconds() {
@@ -358,8 +359,10 @@ fn millions_of_operations_are_checked_in_seconds() {
     }
 }
 
-/// Histories of which some are wrong by a little, for a second opinion by S2's own checker: the file's name says what ours
-/// thinks. They hold only what that one looks at. `MILLRACE_JSONL=dir cargo test -p millrace-sim -- --ignored second_opinion`.
+/// Exports histories, some of them slightly invalid, for cross-checking with S2's checker. Each file name contains this
+/// checker's verdict. The histories use only features that both checkers support.
+///
+/// Run `MILLRACE_JSONL=dir cargo test -p millrace-sim -- --ignored second_opinion`.
 #[test]
 #[ignore = "writes files for s2-porcupine"]
 fn histories_for_a_second_opinion() {

@@ -1,40 +1,42 @@
-//! The stream as all clients together saw it: for each sequence number its record, and whose it is.
+//! Reconstruction of a stream from all client observations: the record at each sequence number, and the append that
+//! wrote it.
 
 use super::bodies::Bodies;
 use super::violation::{Rule, Violation};
 use super::{Append, BodyHash, Call, Op, OpId, Outcome, ReadAnswer, Refusal, Seen, StreamHistory};
 
-/// What is known of one sequence number.
+/// The known facts about one sequence number.
 #[derive(Debug, Clone, Copy, Default)]
 struct Slot {
-    /// Known when somebody owns it or saw it.
+    /// Body hash. Valid if `owner` or `seen_by` is set.
     body: u64,
-    /// Known when somebody saw it.
+    /// Timestamp. Valid if `seen_by` is set.
     timestamp: u64,
-    /// The append whose record it is.
+    /// The append that wrote the record.
     owner: Option<OpId>,
-    /// The first read that returned it.
+    /// The first read that returned the record.
     seen_by: Option<OpId>,
 }
 
-/// All that is known of the stream's contents and of the place of each append.
+/// The known contents of the stream and the position of each append.
 #[derive(Debug)]
 pub(super) struct Slots<'a> {
     history: &'a StreamHistory,
     bodies: Bodies,
-    /// One for each record that may exist: a stream cannot be longer than all that was sent.
+    /// One slot per record that may exist. A stream cannot be longer than the total of all records sent.
     slots: Vec<Slot>,
     /// For each operation, the sequence number of its first record, once known.
     starts: Vec<Option<u64>>,
-    /// The first time that something was beyond all slots. That proves a lie but hardly explains it: a doubled record, say,
-    /// shows here only when the stream ends. So it is told when nothing else was found.
+    /// The first observation beyond all slots. It is a violation, but it explains little: a duplicated record, for
+    /// example, shows up here only at the end of the stream. It is therefore reported only if no other violation is
+    /// found.
     beyond: Option<Box<Violation>>,
 }
 
 type Checked<T = ()> = Result<T, Box<Violation>>;
 
 impl<'a> Slots<'a> {
-    /// Puts the acknowledged appends where they were acknowledged, then those without an answer where they were seen.
+    /// Places acknowledged appends at their acknowledged positions, and then indefinite appends where reads saw them.
     pub(super) fn of(history: &'a StreamHistory) -> Checked<Self> {
         let sent: usize = history.ops().iter().filter_map(Op::append_that_may_be).map(|a| a.bodies.len()).sum();
         let mut slots = Self {
@@ -47,7 +49,7 @@ impl<'a> Slots<'a> {
         for op in history.ops() {
             if let (Call::Append(append), Some(ack)) = (op.call(), op.ack()) {
                 if ack.end.checked_sub(ack.start) != Some(append.len()) || ack.tail.is_some_and(|tail| tail < ack.end) {
-                    let sentence = format!("the ack does not fit a batch of {}", append.len());
+                    let sentence = format!("the ack does not match a batch of {} records", append.len());
                     return Err(Violation::new(Rule::AckFits, sentence, [op]));
                 }
                 slots.place(op, append, ack.start, op)?;
@@ -67,22 +69,23 @@ impl<'a> Slots<'a> {
         }
     }
 
-    /// Number of records that may exist at most.
+    /// Returns the maximum number of records that can exist.
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Whose record has this number, as far as known.
+    /// Returns the append that wrote this record, if known.
     pub(super) fn owner(&self, seq_num: u64) -> Option<OpId> {
         self.slots.get(usize::try_from(seq_num).ok()?)?.owner
     }
 
-    /// Where an append begins, as far as known.
+    /// Returns the first sequence number of an append, if known.
     pub(super) fn start(&self, op: OpId) -> Option<u64> {
         self.starts[op.index()]
     }
 
-    /// Whether an append of unknown place can be in the stream at all: one that demands a tail can be in one place only.
+    /// Returns true if an append with an unknown position can be in the stream. With `match_seq_num`, it has only one
+    /// possible position.
     pub(super) fn has_room(&self, append: &Append) -> bool {
         let Some(start) = append.match_seq_num else { return true };
         let Some(end) = start.checked_add(append.len()).filter(|end| *end <= self.slots.len() as u64) else {
@@ -94,17 +97,17 @@ impl<'a> Slots<'a> {
             .all(|(slot, body)| slot.owner.is_none() && (slot.seen_by.is_none() || slot.body == body.0))
     }
 
-    /// The append that spans `boundary`, with records on both sides of it.
+    /// Returns the append that has records on both sides of `boundary`, if any.
     pub(super) fn spans(&self, boundary: u64) -> Option<OpId> {
         let before = self.owner(boundary.checked_sub(1)?)?;
         (self.owner(boundary) == Some(before)).then_some(before)
     }
 
-    /// Puts `op` at `start`, as `witness` says.
+    /// Places `op` at `start`, as observed by `witness`.
     fn place(&mut self, op: &Op, append: &Append, start: u64, witness: &Op) -> Checked {
         if start.checked_add(append.len()).is_none_or(|end| end > self.slots.len() as u64) {
             let sentence = format!(
-                "a batch of {} begins at {start}, but all appends together sent {} records",
+                "a batch of {} starts at {start}, but only {} records were sent in total",
                 append.len(),
                 self.slots.len()
             );
@@ -112,7 +115,7 @@ impl<'a> Slots<'a> {
             return Ok(());
         }
         if append.match_seq_num.is_some_and(|demanded| demanded != start) {
-            let sentence = format!("an append that demanded another tail begins at {start}");
+            let sentence = format!("an append starts at {start}, which differs from its match_seq_num");
             return Err(Violation::new(Rule::MatchSeqNumHolds, sentence, [op, witness]));
         }
         self.starts[op.id.index()] = Some(start);
@@ -127,7 +130,7 @@ impl<'a> Slots<'a> {
                 && slot.body != body.0
             {
                 let seen = BodyHash(slot.body);
-                let sentence = format!("sequence number {seq_num} is in a batch as {body}, and was read as {seen}");
+                let sentence = format!("record {seq_num} was appended in a batch as {body}, but read as {seen}");
                 return Err(Violation::new(Rule::Atomic, sentence, [self.history.op(reader), op, witness]));
             }
             slot.body = body.0;
@@ -139,7 +142,7 @@ impl<'a> Slots<'a> {
     fn see(&mut self, reader: &Op, record: Seen) -> Checked {
         let Seen { seq_num, timestamp, body } = record;
         if seq_num >= self.slots.len() as u64 {
-            let sentence = format!("record {seq_num} is beyond all that was ever sent: {} records", self.slots.len());
+            let sentence = format!("record {seq_num} was read, but only {} records were sent in total", self.slots.len());
             self.beyond.get_or_insert_with(|| Violation::new(Rule::NoPhantom, sentence, [reader]));
             return Ok(());
         }
@@ -156,7 +159,7 @@ impl<'a> Slots<'a> {
                 Err(Violation::new(Rule::SameContent, sentence, [self.history.op(other), reader]))
             }
             (None, Some(owner)) if slot.body != body.0 => {
-                let sentence = format!("record {seq_num} was appended as {}, and read as {body}", BodyHash(slot.body));
+                let sentence = format!("record {seq_num} was appended as {}, but read as {body}", BodyHash(slot.body));
                 Err(Violation::new(Rule::SameContent, sentence, [self.history.op(owner), reader]))
             }
             (Some(_), _) => Ok(()),
@@ -167,21 +170,21 @@ impl<'a> Slots<'a> {
         }
     }
 
-    /// Looks for who sent a record, and puts that append where the record was seen. A body that several sent names none
-    /// of them; but it must not be that all of them were refused.
+    /// Finds the append that sent a record, and places it where the record was read. A body with several senders
+    /// identifies none of them, but at least one of them must not have been rejected.
     fn find_owner(&mut self, reader: &Op, record: Seen) -> Checked {
         let Seen { seq_num, body, .. } = record;
         let finished = reader.finished.as_ref().map_or(u64::MAX, |(at, _)| *at);
         let history = self.history;
         match self.bodies.senders(body) {
             [] => {
-                let sentence = format!("record {seq_num} was read as {body}, which nobody sent");
+                let sentence = format!("record {seq_num} was read as {body}, which no client sent");
                 Err(Violation::new(Rule::NoPhantom, sentence, [reader]))
             }
             &[sent] => {
                 let sender = history.op(sent.op);
                 let Some(append) = sender.append_that_may_be() else {
-                    let sentence = format!("record {seq_num} was read as {body}, which was refused");
+                    let sentence = format!("record {seq_num} was read as {body}, whose append was rejected");
                     return Err(Violation::new(Rule::RefusedIsAbsent, sentence, [sender, reader]));
                 };
                 if sender.started > finished {
@@ -191,7 +194,7 @@ impl<'a> Slots<'a> {
                 let start = seq_num.checked_sub(u64::from(sent.place));
                 match (self.starts[sent.op.index()], start) {
                     (_, None) => {
-                        let sentence = format!("record {} of a batch was read as {seq_num}", sent.place);
+                        let sentence = format!("record {} of a batch was read at sequence number {seq_num}", sent.place);
                         Err(Violation::new(Rule::Atomic, sentence, [sender, reader]))
                     }
                     (None, Some(start)) => self.place(sender, append, start, reader),
@@ -204,17 +207,17 @@ impl<'a> Slots<'a> {
                 if senders.clone().any(|op| op.append_that_may_be().is_some() && op.started < finished) {
                     return Ok(());
                 }
-                let sentence = format!("record {seq_num} was read as {body}, which was refused or sent only later");
+                let sentence = format!("record {seq_num} was read as {body}, which was rejected or sent only later");
                 Err(Violation::new(Rule::RefusedIsAbsent, sentence, senders.chain([reader])))
             }
         }
     }
 
-    /// A record was read at `seq_num` though its batch begins at `known`.
+    /// Builds the violation for a record read at `seq_num` although its batch starts at `known`.
     fn second_place(&self, sender: &Op, known: u64, place: u32, reader: &Op, seq_num: u64) -> Box<Violation> {
         let first = known + u64::from(place);
         let other = self.slots[index(first)].seen_by.unwrap_or(sender.id);
-        let sentence = format!("one record is number {first} and number {seq_num}");
+        let sentence = format!("the same record has sequence numbers {first} and {seq_num}");
         Violation::new(Rule::NotDoubled, sentence, [sender, self.history.op(other), reader])
     }
 
@@ -228,7 +231,7 @@ impl<'a> Slots<'a> {
             if let Some((earlier, higher, other)) = before
                 && higher > timestamp
             {
-                let sentence = format!("record {earlier} has timestamp {higher}, and record {seq_num} has {timestamp}");
+                let sentence = format!("record {earlier} has timestamp {higher}, but the later record {seq_num} has {timestamp}");
                 let readers = [self.history.op(other), self.history.op(reader)];
                 return Err(Violation::new(Rule::TimestampsRise, sentence, readers));
             }
@@ -238,14 +241,14 @@ impl<'a> Slots<'a> {
     }
 }
 
-/// What an operation says about the tail: the stream was exactly this long at one moment of it, or at least so long.
+/// An observation of the stream's length: exact at some instant of the operation, or a lower bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Length {
     Exactly(u64),
     AtLeast(u64),
 }
 
-/// What an operation says about the stream's length.
+/// Returns the observations of the stream's length that an outcome implies.
 pub(super) fn lengths(outcome: &Outcome) -> impl Iterator<Item = Length> {
     let (first, second) = match outcome {
         Outcome::Appended(ack) => (Some(Length::Exactly(ack.end)), ack.tail.map(Length::Exactly)),

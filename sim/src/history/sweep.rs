@@ -1,41 +1,44 @@
-//! The sweep over time: what was known when an operation began, what can have been written when it ended, and that what
-//! it was told lies between.
+//! Real-time check by a sweep over all starts and finishes.
+//!
+//! Each observed length must lie between the length known when the operation started and the greatest length possible
+//! when it ended.
 
 use super::fences::Fences;
 use super::slots::{Length, Slots, lengths};
 use super::violation::{Rule, Violation};
 use super::{Append, Call, Op, OpId, Outcome, ReadAnswer, Refusal, StreamHistory};
 
-/// The state of the sweep: everything that is known at one time.
+/// State of the sweep: everything known at one point in time.
 #[derive(Debug)]
 pub(super) struct Sweep<'a> {
     history: &'a StreamHistory,
     slots: &'a Slots<'a>,
     fences: &'a Fences<'a>,
-    /// For each length of the stream, what it takes for the stream to be so long.
+    /// For each stream length, the conditions for reaching it.
     prefixes: Vec<Prefix>,
-    /// The stream is at least so long.
+    /// Known lower bound on the stream's length.
     floor: Floor,
-    /// For each operation, the floor when it began.
+    /// For each operation, the lower bound when it started.
     lows: Vec<Floor>,
-    /// Records of appends that were started and whose place is not known.
+    /// Total records of started appends with an unknown position.
     unplaced_records: u64,
-    /// Bit n: some of these appends together have exactly n records. Numbers above the last bit are possible for all we know.
+    /// Bit n is set if some subset of those appends has exactly n records. Sums beyond the last bit are assumed
+    /// possible.
     unplaced_sums: u128,
-    /// No trim that was started asks for more.
+    /// Highest trim point of any trim started so far.
     trim_point_max: u64,
 }
 
-/// What is known about the first records of a stream.
+/// Summary of a prefix of the stream.
 #[derive(Debug, Clone, Copy, Default)]
 struct Prefix {
-    /// How many of them have no known owner.
+    /// Number of records with no known append.
     unknown: u64,
-    /// The owner that was started last.
+    /// The latest-started append that has a record in the prefix.
     last_started: Option<OpId>,
 }
 
-/// A length that the stream has reached, and who was told.
+/// A length that the stream has reached, and the operation that observed it.
 #[derive(Debug, Clone, Copy, Default)]
 struct Floor {
     length: u64,
@@ -70,7 +73,7 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// How many records from `start` to before `end` have no known owner. Both must be within the stream.
+    /// Returns the number of records in `start..end` with no known append. Both bounds must be within the stream.
     pub(super) fn unknown(&self, start: u64, end: u64) -> u64 {
         let at = |length: u64| self.prefix(length).map_or(0, |prefix| prefix.unknown);
         at(end) - at(start)
@@ -80,14 +83,14 @@ impl<'a> Sweep<'a> {
         self.prefixes.get(usize::try_from(length).ok()?).copied()
     }
 
-    /// Goes through all starts and finishes; returns the length of the stream as known at the end.
+    /// Processes all starts and finishes, and returns the final known length of the stream.
     pub(super) fn run(mut self) -> Result<u64, Box<Violation>> {
         let history = self.history;
         let mut times: Vec<Option<(OpId, bool)>> = vec![None; usize::try_from(history.now).expect("fits memory")];
         for op in history.ops() {
-            times[usize::try_from(op.started).expect("below the above")] = Some((op.id, true));
+            times[usize::try_from(op.started).expect("less than the history's clock")] = Some((op.id, true));
             if let Some((at, _)) = &op.finished {
-                times[usize::try_from(*at).expect("below the above")] = Some((op.id, false));
+                times[usize::try_from(*at).expect("less than the history's clock")] = Some((op.id, false));
             }
         }
         for (id, is_start) in times.into_iter().flatten() {
@@ -95,7 +98,7 @@ impl<'a> Sweep<'a> {
             match &op.finished {
                 _ if is_start => self.start(op),
                 Some((_, outcome)) => self.finish(op, outcome)?,
-                None => unreachable!("only what finished has a time for it"),
+                None => unreachable!("only finished operations have a finish time"),
             }
         }
         Ok(self.floor.length)
@@ -106,7 +109,7 @@ impl<'a> Sweep<'a> {
         let Some(append) = op.append_that_may_be() else { return };
         let start = self.slots.start(op.id);
         if let Some(seq_num) = append.trims_to {
-            // A trim keeps at least what comes behind its own record.
+            // A trim never removes records after its own.
             let end = start.map_or(u64::MAX, |start| start + append.len());
             self.trim_point_max = self.trim_point_max.max(seq_num.min(end));
         }
@@ -117,8 +120,8 @@ impl<'a> Sweep<'a> {
                 self.unplaced_sums |= self.unplaced_sums.checked_shl(shift).unwrap_or(0);
             }
             None => {}
-            // `can_be_so_long` refuses a length of the stream for which something was needed that had not been started.
-            Some(start) => assert!(start >= self.floor.length, "a known length has room for nothing later below it"),
+            // `check_length_possible` rejects any length that depends on an append that has not started.
+            Some(start) => assert!(start >= self.floor.length, "an append cannot be placed below a length known before it started"),
         }
     }
 
@@ -137,7 +140,7 @@ impl<'a> Sweep<'a> {
         Ok(())
     }
 
-    /// Holds what `op` was told of the length against what was known before and what was possible after.
+    /// Checks a length that `op` observed against the lower bound at its start and the possible lengths at its end.
     fn told(&mut self, op: &'a Op, length: Length) -> Checked {
         let is_refusal = matches!(op.outcome(), Some(Outcome::Refused(_)));
         let rule = |rule| if is_refusal { Rule::RefusalIsTrue } else { rule };
@@ -145,11 +148,11 @@ impl<'a> Sweep<'a> {
         let reached = match length {
             Length::AtLeast(length) => {
                 self.can_be_so_long(op, length, rule(Rule::NoPhantom))?;
-                // A batch of which one record is there is there as a whole.
+                // Batches are atomic, so one visible record implies the whole batch.
                 self.slots.spans(length).and_then(|id| self.end(id)).unwrap_or(length)
             }
             Length::Exactly(length) if length < low.length => {
-                let sentence = format!("a tail of {length} was told, though {} was known before", low.length);
+                let sentence = format!("a tail of {length} was reported, but {} was already known", low.length);
                 return Err(self.against_floor(rule(Rule::TailNotBelow), sentence, low, op));
             }
             Length::Exactly(length) => {
@@ -168,24 +171,24 @@ impl<'a> Sweep<'a> {
         Ok(())
     }
 
-    /// Whether all that it takes for the stream to be so long had been started when `op` ended.
+    /// Checks that all appends needed to reach `length` had started when `op` ended.
     fn can_be_so_long(&self, op: &Op, length: u64, rule: Rule) -> Checked {
         let Some(prefix) = self.prefix(length) else {
             let sent = self.slots.len();
-            let sentence = format!("a tail of {length} or more was told, but all appends together sent {sent} records");
+            let sentence = format!("a tail of at least {length} was reported, but only {sent} records were sent in total");
             return Err(Violation::new(rule, sentence, [op]));
         };
         if let Some(later) = prefix.last_started.map(|id| self.history.op(id))
             && later.started > op.ended()
         {
             let rule = if op.ack().is_some() { Rule::RealTimeOrder } else { rule };
-            let sentence = format!("a tail of {length} or more was told before an append below it was sent");
+            let sentence = format!("a tail of at least {length} was reported before an append below it was sent");
             return Err(Violation::new(rule, sentence, [op, later]));
         }
         if prefix.unknown > self.unplaced_records {
             let sentence = format!(
-                "a tail of {length} or more was told, but of the records below it {} have no append that can have sent them: \
-                 {} records were under way",
+                "a tail of at least {length} was reported, but {} records below it have no known append and \
+                 only {} records were in flight",
                 prefix.unknown, self.unplaced_records
             );
             return Err(Violation::new(rule, sentence, [op]));
@@ -193,7 +196,7 @@ impl<'a> Sweep<'a> {
         Ok(())
     }
 
-    /// Whether whole batches add up to the records below an exact length that have no known owner.
+    /// Checks that whole batches can add up to the number of unattributed records below an exact length.
     fn holes_can_be_filled(&self, op: &Op, length: u64, rule: Rule) -> Checked {
         let unknown = self.prefix(length).map_or(0, |prefix| prefix.unknown);
         let is_sum =
@@ -202,19 +205,19 @@ impl<'a> Sweep<'a> {
             return Ok(());
         }
         let sentence = format!(
-            "a tail of {length} was told, but of the records below it {unknown} have no append that can have sent them: the \
-             batches that were under way do not add up to that"
+            "a tail of {length} was reported, but {unknown} records below it have no known append and no set of \
+             in-flight batches adds up to that number"
         );
         Err(Violation::new(rule, sentence, [op]))
     }
 
-    /// A read may skip only what can have been trimmed when it ended.
+    /// Checks that a read skipped only records that may have been trimmed when it ended.
     fn answered(&self, op: &Op, from: u64, answer: &ReadAnswer) -> Checked {
         let mut next = from;
         for record in &answer.records {
             let seq_num = record.seq_num;
             if seq_num < next || (seq_num > next && seq_num > self.trim_point_max) {
-                let sentence = format!("a read returned record {seq_num} where {next} was due");
+                let sentence = format!("a read returned record {seq_num} where {next} was expected");
                 return Err(Violation::new(Rule::ReadWithoutGaps, sentence, [op]));
             }
             next = seq_num + 1;
@@ -238,7 +241,7 @@ impl<'a> Sweep<'a> {
             Refusal::SeqNumMismatch { actual } => match append.match_seq_num {
                 Some(demanded) if demanded != *actual => Ok(()),
                 Some(_) | None => {
-                    let sentence = format!("refused because the tail is {actual}, which the append did not object to");
+                    let sentence = format!("rejected because the tail is {actual}, which does not violate the append's condition");
                     Err(Violation::new(Rule::RefusalIsTrue, sentence, [op]))
                 }
             },
@@ -246,14 +249,14 @@ impl<'a> Sweep<'a> {
                 Some(demanded) if demanded != actual => self.token_was_in_force(op, actual),
                 Some(_) | None => {
                     let sentence =
-                        format!("refused because the token is {actual:?}, which the append did not object to");
+                        format!("rejected because the token is {actual:?}, which does not violate the append's condition");
                     Err(Violation::new(Rule::RefusalIsTrue, sentence, [op]))
                 }
             },
         }
     }
 
-    /// `op` was told that `token` is in force: so it was, at a length that the stream had during `op`.
+    /// Checks that `token`, which was reported to `op`, was active at some length that the stream had during `op`.
     fn token_was_in_force(&mut self, op: &'a Op, token: &str) -> Checked {
         if self.fences.may_be_set(token, op.ended()) {
             return Ok(());
@@ -261,15 +264,15 @@ impl<'a> Sweep<'a> {
         let low = self.lows[op.id.index()];
         let started = |id: OpId| self.history.op(id).started;
         let possible = self.prefixes.partition_point(|p| p.last_started.is_none_or(|id| started(id) < op.ended()));
-        // The prefix of no records is always possible.
+        // The empty prefix is always possible.
         let high = possible as u64 - 1;
         let Some(length) = self.fences.first_in_force(token, low.length, high) else {
             let known = self.fences.at(low.length).set_by.map(|fence| self.history.op(fence));
             let told = low.told.map(|told| self.history.op(told));
-            let sentence = format!("refused because the token is {token:?}, which was in force at no moment of it");
+            let sentence = format!("rejected because the token is {token:?}, which was never active during the operation");
             return Err(Violation::new(Rule::RefusalIsTrue, sentence, known.into_iter().chain(told).chain([op])));
         };
-        // The refusal waits until the token's command is durable.
+        // The rejection is sent only after the token's fence command is durable.
         if length > self.floor.length {
             self.floor = Floor { length, told: Some(op.id) };
         }

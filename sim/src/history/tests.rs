@@ -1,8 +1,8 @@
-//! Histories by hand: for each rule some that keep it and some that break it.
+//! Hand-written histories that satisfy and violate each rule.
 
 use super::*;
 
-/// A history in the making; records are called by letters, which are their bodies.
+/// Builder for a history. Each record is named by a letter, which is its body.
 #[derive(Default)]
 struct Script(StreamHistory);
 
@@ -14,7 +14,7 @@ fn batch(bodies: &str) -> Append {
     Append::of(bodies.chars().map(body))
 }
 
-/// What a read of `bodies` from `from` on returns; timestamps are ten times the sequence numbers.
+/// Returns the records that a read of `bodies` at `from` yields. Each timestamp is ten times the sequence number.
 fn records(from: u64, bodies: &str) -> Vec<Seen> {
     let seen = |(seq_num, name)| Seen { seq_num, timestamp: seq_num * 10, body: body(name) };
     (from..).zip(bodies.chars()).map(seen).collect()
@@ -97,14 +97,14 @@ fn verdict(write: impl FnOnce(&mut Script)) -> Result<Summary, Box<Violation>> {
 fn good(write: impl FnOnce(&mut Script)) -> Summary {
     match verdict(write) {
         Ok(summary) => summary,
-        Err(violation) => panic!("a good history was called bad: {violation}"),
+        Err(violation) => panic!("a valid history was rejected: {violation}"),
     }
 }
 
-/// Expects the rule, and exactly so many operations in the counter-example.
+/// Expects a violation of `rule` with exactly this many operations in the counterexample.
 fn bad(rule: Rule, operations: usize, write: impl FnOnce(&mut Script)) {
     match verdict(write) {
-        Ok(summary) => panic!("a history that breaks {} was called good: {summary:?}", rule.name()),
+        Ok(summary) => panic!("a history that violates {} was accepted: {summary:?}", rule.name()),
         Err(violation) => {
             assert_eq!(violation.rule, rule, "{violation}");
             assert_eq!(violation.operations.len(), operations, "{violation}");
@@ -162,7 +162,7 @@ fn everybody_reads_the_same() {
         h.answer(op, vec![Seen { seq_num: 0, timestamp: 1, body: body('a') }], None);
         h.read(0, "a");
     });
-    // b has no answer: one reader saw it where another was acknowledged.
+    // b is indefinite, and a reader saw it where another append was acknowledged.
     bad(Rule::SameContent, 3, |h| {
         h.lost(batch("b"));
         h.appended("a", 0);
@@ -190,7 +190,7 @@ fn a_record_appears_once() {
         h.appended("a", 0);
         h.read(0, "aa");
     });
-    // Appended twice and acknowledged once: the doubled record explains more than the stream that is too long.
+    // Appended twice and acknowledged once: the duplicate is a better explanation than the excess length.
     bad(Rule::NotDoubled, 2, |h| {
         h.appended("a", 1);
         h.appended("b", 2);
@@ -279,13 +279,13 @@ fn a_tail_is_not_below_what_was_known() {
         let op = h.begin_read(0);
         h.answer(op, records(0, "a"), Some(0));
     });
-    // Tails in the order of time, though the append itself has no answer.
+    // Tails must not decrease over time, even if the append is indefinite.
     bad(Rule::TailNotBelow, 2, |h| {
         h.lost(batch("a"));
         h.tail(1);
         h.tail(0);
     });
-    // One record of a batch was seen, so all of it is there.
+    // One record of the batch was read, so the whole batch exists.
     bad(Rule::TailNotBelow, 2, |h| {
         h.lost(batch("ab"));
         let op = h.begin_read(0);
@@ -315,7 +315,7 @@ fn a_tail_is_not_above_what_can_be_written() {
         h.tail(2);
         h.lost(batch("b"));
     });
-    // Somebody knew of a record before a began, so a is not the first.
+    // A record existed before a started, so a cannot be first.
     bad(Rule::TailNotAbove, 2, |h| {
         h.lost(batch("x"));
         h.tail(1);
@@ -326,7 +326,7 @@ fn a_tail_is_not_above_what_can_be_written() {
         h.tail(1);
         h.ack(b, 0);
     });
-    // A hole of one record, but the only batch for it has two, or demands to be elsewhere.
+    // A gap of one record, but the only candidate batch has two records or requires another position.
     bad(Rule::TailNotAbove, 1, |h| {
         h.lost(batch("bc"));
         h.appended("a", 0);
@@ -337,7 +337,7 @@ fn a_tail_is_not_above_what_can_be_written() {
         h.appended("a", 0);
         h.tail(2);
     });
-    // A hole that nobody can have filled.
+    // A gap that no append can have filled.
     bad(Rule::TailNotAbove, 1, |h| {
         h.appended("a", 1);
         h.lost(batch("b"));
@@ -377,7 +377,7 @@ fn a_read_skips_only_what_was_trimmed() {
         let op = h.begin_read(0);
         h.answer(op, records(3, "t"), Some(4));
     });
-    // A trim beyond its own record is cut back to it.
+    // A trim point beyond the command's own record is clamped.
     good(|h| {
         trimmed(h, 100);
         h.appended("d", 4);
@@ -450,14 +450,14 @@ fn a_demanded_token_is_in_force() {
         h.lost(with_token("two", "a"));
         h.read(0, "fa");
     });
-    // Whether the second command is in the hole nobody knows: both tokens may be in force.
+    // The second command may or may not be in the gap, so either token may be active.
     good(|h| {
         fence(h, "one", 'f', 0);
         h.lost(sets("two", 'g'));
         let op = h.begin(with_token("two", "b"));
         h.ack(op, 2);
     });
-    // Here there is no hole for it.
+    // Here there is no gap for the second command.
     bad(Rule::FencingHolds, 2, |h| {
         fence(h, "one", 'f', 0);
         h.lost(sets("two", 'g'));
@@ -491,7 +491,7 @@ fn a_refused_tail_was_another_at_some_moment() {
         let op = h.begin(batch("b"));
         h.mismatch(op, 1);
     });
-    // What a refusal says holds for all who come later.
+    // The tail reported by a rejection constrains all later operations.
     bad(Rule::TailNotBelow, 2, |h| {
         h.lost(batch("a"));
         let op = h.begin(at(0, "b"));
@@ -521,7 +521,7 @@ fn a_refused_token_was_another_at_some_moment() {
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "two");
     });
-    // A token that came only later.
+    // A token that was set only later.
     bad(Rule::RefusalIsTrue, 1, |h| {
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "two");
@@ -531,7 +531,7 @@ fn a_refused_token_was_another_at_some_moment() {
         let op = h.begin(with_token("one", "a"));
         h.fenced(op, "one");
     });
-    // What a refusal says holds for all who come later.
+    // The token reported by a rejection constrains all later operations.
     bad(Rule::TailNotBelow, 2, |h| {
         let fence = h.begin(sets("two", 'f'));
         let op = h.begin(with_token("one", "a"));
@@ -572,7 +572,7 @@ fn a_violation_prints_as_a_report() {
     })
     .expect_err("bad");
     let expected = format!(
-        "tail-not-below: a tail of 0 was told, though 2 was known before\n  \
+        "tail-not-below: a tail of 0 was reported, but 2 was already known\n  \
          op 0 of client 0, [0, 1]: append of 2 ({} {}) -> acknowledged at 0..2\n  \
          op 1 of client 2, [2, 3]: check-tail -> tail 0",
         body('a'),

@@ -1,47 +1,46 @@
-//! What the checker says when a history cannot be that of a linearizable stream: rule, sentence and the operations that
-//! contradict each other.
+//! Violation reports of the history checker: the rule, a message, and the operations that contradict each other.
 
 use std::fmt;
 
 use super::{Append, Call, Op, Outcome, ReadAnswer, Refusal};
 
-/// What a stream promises its clients, rule by rule.
+/// The guarantees that a stream gives its clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     /// An ack covers exactly the records that were sent, and its tail is not below them.
     AckFits,
     /// A sequence number belongs to one append.
     Disjoint,
-    /// A sequence number has the same record for everybody and for ever.
+    /// A sequence number always refers to the same record, for every client.
     SameContent,
-    /// A record was sent by somebody.
+    /// Every record was sent by some client.
     NoPhantom,
     /// A record appears once.
     NotDoubled,
-    /// A batch is there whole or not at all.
+    /// A batch is stored completely or not at all.
     Atomic,
-    /// An append that was definitely refused leaves no record.
+    /// A definitely rejected append leaves no record.
     RefusedIsAbsent,
-    /// What started after an ack comes after it in the stream.
+    /// An append that starts after another's ack is stored after it.
     RealTimeOrder,
-    /// A tail is not below what was known when it was asked for.
+    /// A tail is not below the length known when its request started.
     TailNotBelow,
-    /// A tail is not above what can have been written when it was told.
+    /// A tail is not above the length that was possible when its response arrived.
     TailNotAbove,
-    /// A read returns every record from its start on, in order, but for those that were trimmed.
+    /// A read returns all untrimmed records from its start, in order.
     ReadWithoutGaps,
     /// Timestamps do not decrease along the stream.
     TimestampsRise,
-    /// A record with `match_seq_num` is where it demanded to be.
+    /// A batch with `match_seq_num` starts at that sequence number.
     MatchSeqNumHolds,
-    /// A record with a fencing token was appended while that token was in force.
+    /// A batch with a fencing token was appended while that token was active.
     FencingHolds,
-    /// A refused condition was really not met, at some moment of the operation.
+    /// A condition reported as failed was false at some instant of the operation.
     RefusalIsTrue,
 }
 
 impl Rule {
-    /// The rule's name, as reports show it.
+    /// Returns the name used in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -64,14 +63,14 @@ impl Rule {
     }
 }
 
-/// A promise that was broken. Its `Display` is a report for people: rule, sentence, and one line per operation.
+/// A violated guarantee. `Display` prints the rule, the message, and one line per operation.
 #[derive(Debug, Clone)]
 pub struct Violation {
-    /// The promise.
+    /// The violated rule.
     pub rule: Rule,
-    /// What happened, in words.
+    /// Description of the violation.
     pub sentence: String,
-    /// The operations that contradict each other, and no others, by the time of their start.
+    /// Exactly the operations that contradict each other, in start order.
     pub operations: Vec<String>,
 }
 
@@ -124,10 +123,10 @@ impl fmt::Display for Append {
         }
         f.write_str(if self.bodies.len() > BODIES_SHOWN_MAX { " ...)" } else { ")" })?;
         if let Some(seq_num) = self.match_seq_num {
-            write!(f, ", demands tail {seq_num}")?;
+            write!(f, ", expects tail {seq_num}")?;
         }
         if let Some(token) = &self.fencing_token {
-            write!(f, ", demands token {token:?}")?;
+            write!(f, ", expects token {token:?}")?;
         }
         if let Some(token) = &self.sets_fencing_token {
             write!(f, ", sets token {token:?}")?;
@@ -146,10 +145,10 @@ impl fmt::Display for Outcome {
                 write!(f, "acknowledged at {}..{}", ack.start, ack.end)?;
                 ack.tail.map_or(Ok(()), |tail| write!(f, ", tail {tail}"))
             }
-            Self::Refused(Refusal::SeqNumMismatch { actual }) => write!(f, "refused: the tail is {actual}"),
-            Self::Refused(Refusal::FencingTokenMismatch { actual }) => write!(f, "refused: the token is {actual:?}"),
-            Self::Refused(Refusal::Other(why)) => write!(f, "refused: {why}"),
-            Self::Unknown => f.write_str("nobody knows"),
+            Self::Refused(Refusal::SeqNumMismatch { actual }) => write!(f, "rejected: the tail is {actual}"),
+            Self::Refused(Refusal::FencingTokenMismatch { actual }) => write!(f, "rejected: the token is {actual:?}"),
+            Self::Refused(Refusal::Other(why)) => write!(f, "rejected: {why}"),
+            Self::Unknown => f.write_str("outcome unknown"),
             Self::Read(answer) => answer.fmt(f),
             Self::Tail(tail) => write!(f, "tail {tail}"),
             Self::Failed => f.write_str("failed"),

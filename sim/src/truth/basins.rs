@@ -1,4 +1,4 @@
-//! The truth about basins, from the metadata group.
+//! Oracle for basins, derived from the metadata group's log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,34 +9,35 @@ use model::{BasinId, BasinName};
 use crate::truth::tokens::TokensTruth;
 use crate::violation::{Rule, Violation, broken};
 
-/// One basin.
+/// The oracle for one basin.
 #[derive(Debug, Clone)]
 pub(crate) struct BasinTruth {
-    /// As the log has it.
+    /// Current state according to the log.
     pub info: Arc<BasinInfo>,
-    /// As it had it before, latest last.
+    /// Earlier states, oldest first.
     former: VecDeque<Arc<BasinInfo>>,
 }
 
 impl BasinTruth {
-    /// Whether it is so, or was not so long ago.
+    /// Returns true if `info` is the current state or a recent one.
     #[must_use]
     pub(crate) fn had(&self, info: &Arc<BasinInfo>) -> bool {
         self.info == *info || self.former.contains(info)
     }
 }
 
-/// All basins.
+/// The oracle for the metadata group: all basins and access tokens.
 #[derive(Debug, Default)]
 pub(crate) struct BasinsTruth {
     by_name: BTreeMap<BasinName, BasinTruth>,
-    /// When a name was last free, and when its basin was last being deleted, in simulated time.
+    /// Last simulated time at which each name was free. `deleting_us` likewise holds the last time it was being
+    /// deleted.
     absent_us: BTreeMap<BasinName, u64>,
     deleting_us: BTreeMap<BasinName, u64>,
     last_id: u64,
-    /// When there were last so many, of every number that there was before one was gone.
+    /// For each basin count that preceded a removal, the last time at which it held.
     as_many_us: BTreeMap<usize, u64>,
-    /// The other half of the metadata group.
+    /// Access tokens, which the metadata group also holds.
     pub(crate) tokens: TokensTruth,
 }
 
@@ -44,16 +45,16 @@ impl BasinsTruth {
     pub(super) fn put(&mut self, info: &Arc<BasinInfo>, now_us: u64) -> Result<(), Violation> {
         match self.by_name.get(&info.name) {
             None if info.id.0 <= self.last_id => {
-                return broken(Rule::Basins, format!("basin incarnation {} is given again", info.id.0));
+                return broken(Rule::Basins, format!("basin incarnation {} was reused", info.id.0));
             }
             None => {
                 self.absent_us.insert(info.name.clone(), now_us);
             }
             Some(before) if before.info.id != info.id => {
-                return broken(Rule::Basins, format!("basin `{}` is replaced while it exists", info.name));
+                return broken(Rule::Basins, format!("basin `{}` was replaced while it existed", info.name));
             }
             Some(before) if before.info.deleted_at_ms.is_some() && info.deleted_at_ms.is_none() => {
-                return broken(Rule::Basins, format!("basin `{}` comes back from its deletion", info.name));
+                return broken(Rule::Basins, format!("the deletion of basin `{}` was undone", info.name));
             }
             Some(_) => {}
         }
@@ -77,41 +78,41 @@ impl BasinsTruth {
                 self.deleting_us.insert(name.clone(), now_us);
                 Ok(())
             }
-            Some(_) => broken(Rule::DeleteLawful, format!("basin `{name}` is purged and was not deleted")),
-            None => broken(Rule::DeleteLawful, format!("basin `{name}` is purged twice")),
+            Some(_) => broken(Rule::DeleteLawful, format!("basin `{name}` was purged without being deleted")),
+            None => broken(Rule::DeleteLawful, format!("basin `{name}` was purged twice")),
         }
     }
 
-    /// A basin that exists.
+    /// Returns an existing basin.
     #[must_use]
     pub(crate) fn get(&self, name: &BasinName) -> Option<&BasinTruth> {
         self.by_name.get(name)
     }
 
-    /// All that exist.
+    /// Returns all existing basins.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &BasinTruth> {
         self.by_name.values()
     }
 
-    /// Whether there were so many at some time since.
+    /// Returns true if at least `count` basins existed at some time since `since_us`.
     #[must_use]
     pub(crate) fn were_as_many(&self, count: usize, since_us: u64) -> bool {
         self.by_name.len() >= count || self.as_many_us.range(count..).any(|(_, at)| *at >= since_us)
     }
 
-    /// Whether this incarnation is being deleted, or gone.
+    /// Returns true if this incarnation is being deleted or is gone.
     #[must_use]
     pub(crate) fn is_going(&self, id: BasinId) -> bool {
         self.by_name.values().find(|b| b.info.id == id).is_none_or(|b| b.info.deleted_at_ms.is_some())
     }
 
-    /// Whether the name was free at some time since.
+    /// Returns true if the name was free at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_absent(&self, name: &BasinName, since_us: u64) -> bool {
         !self.by_name.contains_key(name) || self.absent_us.get(name).is_some_and(|at| *at >= since_us)
     }
 
-    /// Whether its basin was being deleted at some time since.
+    /// Returns true if the basin was being deleted at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_deleting(&self, name: &BasinName, since_us: u64) -> bool {
         self.by_name.get(name).is_some_and(|b| b.info.deleted_at_ms.is_some())
@@ -119,5 +120,5 @@ impl BasinsTruth {
     }
 }
 
-/// Configurations remembered of a basin.
+/// Number of earlier states kept per basin.
 const FORMER_MAX: usize = 16;

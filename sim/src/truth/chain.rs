@@ -1,4 +1,4 @@
-//! The chain of extents on a disk, and the rules of its growth.
+//! The oracle's view of the extent chain on a disk, and the invariants for extending it.
 
 use std::collections::VecDeque;
 
@@ -17,18 +17,18 @@ pub(super) struct Link<'a> {
     pub(super) frames: Vec<ProvedFrame<'a>>,
 }
 
-/// What is remembered of an extent.
+/// Summary of a durable extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ExtentTruth {
-    /// Where it is.
+    /// Start position.
     pub lsn: Lsn,
-    /// Where it ends.
+    /// End position.
     pub end: Lsn,
-    /// What it says was durable before it.
+    /// Position up to which the header declares the log durable.
     pub durable_lsn: Lsn,
-    /// Its frames; none in an idle one.
+    /// Number of frames, which is 0 in an idle extent.
     pub frames_count: u32,
-    /// When it was found on the disk, in simulated time.
+    /// Simulated time at which the oracle found the extent on disk.
     pub found_us: u64,
 }
 
@@ -69,7 +69,7 @@ impl Chain {
         self.extents.iter()
     }
 
-    /// The extent that continues the chain on this disk: right behind, or at the start of the next segment.
+    /// Returns the extent that continues the chain, either directly after its end or at the start of the next segment.
     pub(super) fn next<'a>(&self, disk: &'a Disk) -> Option<Link<'a>> {
         let last = self.geometry.segment(Lsn(self.end.0 - 1));
         let places = [self.end, self.geometry.start(SegmentNo(last.0 + 1))];
@@ -86,7 +86,7 @@ impl Chain {
             return None;
         }
         let frames = prove_frames(&header, bytes).ok()?;
-        // A second opinion takes nobody's word for what is intact.
+        // The oracle is independent, so it repeats the integrity checks itself.
         let is_intact = |(frame, payload, offset): &ProvedFrame<'_>| {
             crc32c::crc32c(payload) == frame.payload_crc && bytes[*offset..].starts_with(&frame.encode())
         };
@@ -98,12 +98,12 @@ impl Chain {
 
     pub(super) fn take(&mut self, header: &ExtentHeader, crc: u32, extent: ExtentTruth) -> Result<(), Violation> {
         if header.epoch < self.epoch {
-            return broken(Rule::Chain, format!("epoch {} behind epoch {}", header.epoch, self.epoch));
+            return broken(Rule::Chain, format!("epoch {} follows the higher epoch {}", header.epoch, self.epoch));
         }
         if header.durable_lsn > header.lsn {
             return broken(
                 Rule::Chain,
-                format!("the extent at {} says {} is durable", header.lsn.0, header.durable_lsn.0),
+                format!("the extent at {} declares the later position {} durable", header.lsn.0, header.durable_lsn.0),
             );
         }
         self.end = header.end();
@@ -116,5 +116,5 @@ impl Chain {
     }
 }
 
-/// Extents remembered: more than lie between two checkpoints of any run.
+/// Number of extents kept, which exceeds the number between two checkpoints in any run.
 const EXTENTS_MAX: usize = 8192;

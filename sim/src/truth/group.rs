@@ -1,4 +1,4 @@
-//! The truth about one group: its promises, its entries, its streams and their names.
+//! Oracle for one Raft group: its hard state, entries, streams and stream names.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,80 +18,80 @@ use crate::truth::lease::{LeaseSights, check_given, check_ours, put};
 use crate::truth::stream::{BatchTruth, StreamTruth, seconds};
 use crate::violation::{Rule, Violation, broken};
 
-/// Something clients asked for that changes what exists; counted so that nothing else does.
+/// A client request that changes which streams exist. The oracle counts them to detect unrequested changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// That a stream be there.
+    /// Create a stream.
     Create,
-    /// That it be gone.
+    /// Delete a stream.
     Delete,
 }
 
-/// The truth about one name.
+/// The history of one stream name.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct NameTruth {
-    /// The incarnation that has it.
+    /// Incarnation that currently has the name.
     pub current: Option<StreamId>,
-    /// Those that had it, latest last.
+    /// Earlier incarnations, oldest first.
     pub former: Vec<StreamId>,
-    /// When it was last free, and last being deleted, in simulated time.
+    /// Last simulated time at which the name was free. `deleting_us` likewise holds the last time it was being deleted.
     absent_us: Option<u64>,
     deleting_us: Option<u64>,
-    /// Creations and deletions asked for and not used up.
+    /// Number of outstanding create requests. `deletes` counts delete requests.
     creates: u64,
     deletes: u64,
 }
 
-/// What has been seen in the log, for coverage.
+/// Events observed in the log, for coverage.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Sights {
     /// Records expired.
     pub expired: bool,
     /// A stream was deleted for being empty.
     pub emptied: bool,
-    /// A name was given again.
+    /// A name was reused.
     pub recreated: bool,
-    /// A frame was written again elsewhere.
+    /// The cleaner moved a frame.
     pub moved: bool,
-    /// Of leases.
+    /// Lease events.
     pub leases: LeaseSights,
 }
 
-/// An entry.
+/// A Raft entry in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryTruth {
-    /// Its term.
+    /// Term of the entry.
     pub term: u64,
-    /// Its index.
+    /// Index of the entry.
     pub index: u64,
-    /// The extent that it is in.
+    /// Position of the extent that contains the entry.
     pub lsn: Lsn,
 }
 
-/// One group.
+/// The oracle for one group.
 #[derive(Debug)]
 pub(crate) struct GroupTruth {
-    /// What has been seen.
+    /// Events observed so far.
     pub sights: Sights,
     id: GroupId,
     term: u64,
-    /// Terms of earlier lives are below.
+    /// Minimum term of new entries. Earlier incarnations used lower terms.
     term_min: u64,
     vote: u64,
-    /// The last entry that anybody said to be committed.
+    /// Highest commit index recorded in a hard state.
     commit: u64,
     index: u64,
-    /// Where the last entry is.
+    /// Position of the last entry.
     entry_lsn: Lsn,
     generation: u64,
     streams: BTreeMap<StreamId, StreamTruth>,
-    /// Those that are gone, for answers under way: latest last.
+    /// Removed streams, oldest first, kept for checking in-flight replies.
     gone: VecDeque<(StreamId, StreamTruth)>,
     names: BTreeMap<(BasinId, StreamName), NameTruth>,
     dropped: BTreeSet<BasinId>,
     pending: Vec<(FrameHeader, Vec<u8>, usize)>,
     pending_crc: u32,
-    /// The fence of an acquisition was just seen: the lease must be right behind it.
+    /// Set after the fence of a lease acquisition, which the lease record must follow directly.
     fenced: Option<(StreamId, Attempt)>,
 }
 
@@ -117,19 +117,19 @@ impl GroupTruth {
         }
     }
 
-    /// Which.
+    /// Returns the group's ID.
     #[must_use]
     pub(crate) const fn id(&self) -> GroupId {
         self.id
     }
 
-    /// The last entry.
+    /// Returns the last entry.
     #[must_use]
     pub(crate) const fn last_entry(&self) -> EntryTruth {
         EntryTruth { term: self.term, index: self.index, lsn: self.entry_lsn }
     }
 
-    /// The shard begins another life: it leads in terms of its own.
+    /// Records a restart of the shard, which must lead in a new term.
     pub(super) const fn begin_life(&mut self) {
         self.term_min = self.term + 1;
     }
@@ -147,32 +147,32 @@ impl GroupTruth {
     pub(super) fn hard_state(&mut self, payload: &[u8]) -> Result<(), Violation> {
         let mut r = Reader::new(payload);
         let (Ok(term), Ok(vote), Ok(commit)) = (r.u64(), r.u64(), r.u64()) else {
-            return broken(Rule::Consensus, "a hard state that cannot be read");
+            return broken(Rule::Consensus, "cannot decode a hard state");
         };
         let changed_vote = term == self.term && self.vote != 0 && vote != self.vote;
         if term < self.term || changed_vote {
-            let what = format!("group {}: term {term} vote {vote} behind {} {}", self.id.0, self.term, self.vote);
+            let what = format!("group {}: term {term} with vote {vote} follows term {} with vote {}", self.id.0, self.term, self.vote);
             return broken(Rule::Consensus, what);
         }
         if commit < self.commit || commit > self.index {
-            let what = format!("group {}: {commit} is committed, of {} behind {}", self.id.0, self.index, self.commit);
+            let what = format!("group {}: invalid commit index {commit}; the last entry is {} and the previous commit index is {}", self.id.0, self.index, self.commit);
             return broken(Rule::Consensus, what);
         }
         (self.term, self.vote, self.commit) = (term, vote, commit);
         Ok(())
     }
 
-    /// A frame that was written again: it says nothing new.
+    /// Processes a moved frame, which must be an exact copy of an existing batch.
     pub(super) fn moved(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
         self.sights.moved = true;
         match self.streams.get_mut(&frame.stream) {
             Some(stream) => stream.moved(frame, payload, lsn),
             None if self.gone.iter().any(|(id, _)| *id == frame.stream) => Ok(()),
-            None => broken(Rule::DeleteLawful, format!("a moved frame of stream {}, which never was", frame.stream.0)),
+            None => broken(Rule::DeleteLawful, format!("a moved frame belongs to stream {}, which never existed", frame.stream.0)),
         }
     }
 
-    /// An entry: what is pending is committed with it. Returns how many batches that was.
+    /// Processes an entry, which commits the pending frames. Returns the number of batches among them.
     pub(super) fn entry(
         &mut self,
         payload: &[u8],
@@ -182,11 +182,11 @@ impl GroupTruth {
     ) -> Result<u64, Violation> {
         let mut r = Reader::new(payload);
         let (Ok(term), Ok(index), Ok(descriptor)) = (r.u64(), r.u64(), r.take(payload.len().saturating_sub(16))) else {
-            return broken(Rule::Consensus, "an entry that cannot be read");
+            return broken(Rule::Consensus, "cannot decode an entry");
         };
         if index != self.index + 1 || term != self.term || term < self.term_min {
             let what = format!(
-                "group {}: entry {index} of term {term} behind entry {} under promise {}",
+                "group {}: entry {index} of term {term} follows entry {}, and the hard state has term {}",
                 self.id.0, self.index, self.term
             );
             return broken(Rule::Consensus, what);
@@ -200,7 +200,7 @@ impl GroupTruth {
         let frames_bytes = u32::try_from(frames_bytes).expect("an extent is a few MiB");
         let is = Descriptor { frames_count, frames_bytes, frames_crc: std::mem::take(&mut self.pending_crc) };
         if Descriptor::decode(descriptor) != Ok(is) {
-            return broken(Rule::Consensus, format!("group {}: entry {index} describes other frames", self.id.0));
+            return broken(Rule::Consensus, format!("group {}: the descriptor of entry {index} does not match its frames", self.id.0));
         }
         let mut batches_count = 0;
         for (frame, payload, offset) in std::mem::take(&mut self.pending) {
@@ -212,12 +212,12 @@ impl GroupTruth {
                 }
                 FrameKind::Control => {
                     let Ok(op) = ControlOp::decode(&payload) else {
-                        return broken(Rule::Consensus, "an operation that cannot be read");
+                        return broken(Rule::Consensus, "cannot decode a control operation");
                     };
                     self.control(op, context, attempts, basins)?;
                 }
                 FrameKind::Entry | FrameKind::HardState | FrameKind::Moved | FrameKind::Unknown(_) => {
-                    unreachable!("only these two are pending")
+                    unreachable!("only batch and control frames are pending")
                 }
             }
         }
@@ -225,11 +225,11 @@ impl GroupTruth {
         Ok(batches_count)
     }
 
-    /// No fence of an acquisition lies there without its lease.
+    /// Checks that no acquisition's fence is still missing its lease record.
     fn check_lease_follows(&self) -> Result<(), Violation> {
         match self.fenced {
             Some((_, attempt)) => {
-                broken(Rule::Leases, format!("the fence of acquisition {attempt} has no lease with it"))
+                broken(Rule::Leases, format!("the fence of acquisition {attempt} is not followed by its lease"))
             }
             None => Ok(()),
         }
@@ -244,7 +244,7 @@ impl GroupTruth {
         attempts: &mut Attempts,
     ) -> Result<(), Violation> {
         let Some(stream) = self.streams.get_mut(&frame.stream) else {
-            return broken(Rule::DeleteLawful, format!("a batch of stream {}, which does not exist", frame.stream.0));
+            return broken(Rule::DeleteLawful, format!("a batch belongs to stream {}, which does not exist", frame.stream.0));
         };
         let lsn = context.lsn.plus(offset as u64);
         let batch: BatchTruth = stream.decode(frame, payload, lsn, context)?;
@@ -253,10 +253,10 @@ impl GroupTruth {
             (None, [(_, command)]) => {
                 match attempts.of_command(stream.basin, &stream.name, stream.token.now(), command) {
                     Some(attempt) => attempt,
-                    None => return broken(Rule::SentOnce, format!("stream `{}`: {command:?} by nobody", stream.name)),
+                    None => return broken(Rule::SentOnce, format!("stream `{}`: no client sent {command:?}", stream.name)),
                 }
             }
-            (None, _) => return broken(Rule::Atomic, format!("stream `{}`: a batch without a body", stream.name)),
+            (None, _) => return broken(Rule::Atomic, format!("stream `{}`: a batch has no data record", stream.name)),
         };
         attempts.found(attempt, frame.stream, batch.first)?;
         let sent = attempts.get(attempt).expect("just found");
@@ -301,7 +301,7 @@ impl GroupTruth {
             attempts.leases.of_renewal((stream.basin, &stream.name), stream.token.now(), from, held.duration)
         };
         let Some(attempt) = fenced.map(|(_, attempt)| attempt).or_else(renewal) else {
-            return broken(Rule::Leases, format!("stream `{}`: {held:?} is put by nobody", stream.name));
+            return broken(Rule::Leases, format!("stream `{}`: no client requested {held:?}", stream.name));
         };
         let sent = attempts.leases.get(attempt).expect("just found");
         let before = (stream.lease.now().as_ref(), stream.leases_given);
@@ -339,7 +339,7 @@ impl GroupTruth {
                     self.remove(id, context);
                     Ok(())
                 }
-                None => broken(Rule::DeleteLawful, format!("stream {} is purged and was not deleted", id.0)),
+                None => broken(Rule::DeleteLawful, format!("stream {} was purged without being deleted", id.0)),
             },
             ControlOp::TrimStream { id, up_to } => {
                 self.sights.expired = true;
@@ -356,10 +356,10 @@ impl GroupTruth {
             }
             ControlOp::PutBasin { info, .. } => basins.put(&info, context.now_us),
             ControlOp::PurgeBasin { name } => basins.purge(&name, context.now_us),
-            // What it says is proved whenever the log lets go of something, and by every read.
+            // The chunk list is verified whenever the log releases a segment, and by every read.
             ControlOp::ChangeChunks { .. } => Ok(()),
             ControlOp::Origin { .. } => {
-                broken(Rule::SentOnce, "an append came from another node, and there is none".to_owned())
+                broken(Rule::SentOnce, "found a forwarded append in a single-node run".to_owned())
             }
             ControlOp::ChangeToken(change) => basins.tokens.change(&change, context.now_us, context.wall_ms_max),
         }
@@ -368,27 +368,27 @@ impl GroupTruth {
     fn existing(&mut self, id: StreamId, what: &str) -> Result<&mut StreamTruth, Violation> {
         match self.streams.get_mut(&id) {
             Some(stream) => Ok(stream),
-            None => broken(Rule::DeleteLawful, format!("stream {} is {what} and does not exist", id.0)),
+            None => broken(Rule::DeleteLawful, format!("stream {} was {what} but does not exist", id.0)),
         }
     }
 
     fn create(&mut self, id: StreamId, stream: StreamTruth, context: Context) -> Result<(), Violation> {
         let generation = id.0 >> 32;
         if generation <= self.generation {
-            return broken(Rule::Existence, format!("incarnation {generation} is given after {}", self.generation));
+            return broken(Rule::Existence, format!("incarnation {generation} was allocated after {}", self.generation));
         }
         if self.dropped.contains(&stream.basin) {
-            return broken(Rule::DeleteLawful, format!("stream `{}` is created in a basin that is gone", stream.name));
+            return broken(Rule::DeleteLawful, format!("stream `{}` was created in a dropped basin", stream.name));
         }
         self.generation = generation;
         let name = self.names.entry((stream.basin, stream.name.clone())).or_default();
         if name.creates == 0 {
-            return broken(Rule::Existence, format!("stream `{}` is created and nobody asked for it", stream.name));
+            return broken(Rule::Existence, format!("stream `{}` was created without a request", stream.name));
         }
         if let Some(before) = name.current.replace(id) {
-            return broken(Rule::Existence, format!("stream `{}` is created beside {}", stream.name, before.0));
+            return broken(Rule::Existence, format!("stream `{}` was created while incarnation {} exists", stream.name, before.0));
         }
-        // A deletion that was asked of an earlier incarnation may still come to this one, while it is under way.
+        // An in-flight delete request for an earlier incarnation may still apply to this one.
         name.absent_us = Some(context.now_us);
         self.sights.recreated |= !name.former.is_empty();
         self.streams.insert(id, stream);
@@ -398,7 +398,7 @@ impl GroupTruth {
     fn delete(&mut self, id: StreamId, at_ms: u64, context: Context) -> Result<(), Violation> {
         let stream = self.existing(id, "deleted")?;
         if stream.deleted_ms.is_some() {
-            return broken(Rule::DeleteLawful, format!("stream `{}` is deleted twice", stream.name));
+            return broken(Rule::DeleteLawful, format!("stream `{}` was deleted twice", stream.name));
         }
         let is_empty = stream.is_empty_too_long(at_ms) && at_ms <= context.wall_ms_max;
         stream.deleted_ms = Some(at_ms);
@@ -408,7 +408,8 @@ impl GroupTruth {
         if asked == 0 && !is_empty {
             let stream = &self.streams[&id];
             let what = format!(
-                "stream `{name}` is deleted at {} s; nobody asked, it was written at {} s, holds {} to {}",
+                "stream `{name}` was deleted at {} s without a request; it was last written at {} s and holds \
+                 records {} to {}",
                 seconds(at_ms),
                 stream.written_s,
                 stream.trim_point,
@@ -436,42 +437,42 @@ impl GroupTruth {
         }
     }
 
-    /// A stream that exists.
+    /// Returns an existing stream.
     #[must_use]
     pub(crate) fn stream(&self, id: StreamId) -> Option<&StreamTruth> {
         self.streams.get(&id)
     }
 
-    /// A stream that exists, to note what was told of it.
+    /// Returns an existing stream, for recording what clients were sent.
     pub(crate) fn stream_mut(&mut self, id: StreamId) -> Option<&mut StreamTruth> {
         self.streams.get_mut(&id)
     }
 
-    /// A stream that exists or did not so long ago.
+    /// Returns an existing or recently removed stream.
     #[must_use]
     pub(crate) fn stream_or_gone(&self, id: StreamId) -> Option<&StreamTruth> {
         self.streams.get(&id).or_else(|| self.gone.iter().rev().find(|(gone, _)| *gone == id).map(|(_, s)| s))
     }
 
-    /// All streams that exist.
+    /// Returns all existing streams.
     pub(crate) fn streams(&self) -> impl Iterator<Item = (&StreamId, &StreamTruth)> {
         self.streams.iter()
     }
 
-    /// The stream that has this name.
+    /// Returns the stream with this name.
     #[must_use]
     pub(crate) fn named(&self, basin: BasinId, name: &StreamName) -> Option<(StreamId, &StreamTruth)> {
         let id = self.names.get(&(basin, name.clone()))?.current?;
         self.streams.get(&id).map(|stream| (id, stream))
     }
 
-    /// What is known of a name.
+    /// Returns the history of a name.
     #[must_use]
     pub(crate) fn name(&self, basin: BasinId, name: &StreamName) -> Option<&NameTruth> {
         self.names.get(&(basin, name.clone()))
     }
 
-    /// A client asks.
+    /// Records that a client sent a request.
     pub(crate) fn asked(&mut self, basin: BasinId, name: &StreamName, ask: Ask) {
         let name = self.names.entry((basin, name.clone())).or_default();
         match ask {
@@ -480,7 +481,7 @@ impl GroupTruth {
         }
     }
 
-    /// What a client asked can no longer happen.
+    /// Records that a request can no longer take effect.
     pub(crate) fn settled(&mut self, basin: BasinId, name: &StreamName, ask: Ask) {
         let Some(name) = self.names.get_mut(&(basin, name.clone())) else { return };
         match ask {
@@ -489,13 +490,13 @@ impl GroupTruth {
         }
     }
 
-    /// Whether the name was free at some time since.
+    /// Returns true if the name was free at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_absent(&self, basin: BasinId, name: &StreamName, since_us: u64) -> bool {
         self.name(basin, name).is_none_or(|n| n.current.is_none() || n.absent_us.is_some_and(|at| at >= since_us))
     }
 
-    /// Whether its stream was being deleted at some time since.
+    /// Returns true if the stream was being deleted at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_deleting(&self, basin: BasinId, name: &StreamName, since_us: u64) -> bool {
         let Some(known) = self.name(basin, name) else { return false };
@@ -504,7 +505,7 @@ impl GroupTruth {
     }
 }
 
-/// Incarnations remembered of a name.
+/// Number of earlier incarnations kept per name.
 const FORMER_MAX: usize = 8;
-/// Streams remembered after they are gone.
+/// Number of removed streams kept.
 const GONE_MAX: usize = 8192;

@@ -1,55 +1,57 @@
-//! The truth about the lease of one stream. What the log says is exact: who was given it, how often, and what ended it. When
-//! it runs out is known within bounds: the shard decided after the request was sent and before its extent was written.
+//! Oracle for the lease of one stream.
+//!
+//! The log determines exactly who was granted the lease, its generation and what ended it. The expiry time is known
+//! only within bounds, because the shard decided between the sending of the request and the write of its extent.
 
 use engine::stream::lease::Held;
 
 use crate::attempts::{LeaseAsk, LeaseSent};
 use crate::violation::{Rule, Violation, broken};
 
-/// One life of a shard.
+/// One incarnation of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Life {
-    /// Which.
+    /// Incarnation number.
     pub number: u32,
-    /// When it began, on the shard's monotonic clock.
+    /// Start time on the shard's monotonic clock, in microseconds.
     pub started_us: u64,
 }
 
 impl Life {
-    /// The one that begins behind it.
+    /// Returns the incarnation that follows this one.
     #[must_use]
     pub(crate) const fn next(self, started_us: u64) -> Self {
         Self { number: self.number + 1, started_us }
     }
 }
 
-/// When something that is in the log was decided at the latest, on the shard's monotonic clock, and in which life.
+/// Upper bound on the time at which a logged operation was decided.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Decided {
-    /// Its extent was written.
+    /// Time at which its extent was submitted, on the shard's monotonic clock.
     pub by_us: u64,
-    /// The life.
+    /// Incarnation that made the decision.
     pub life: Life,
 }
 
-/// A lease that somebody holds.
+/// A lease that is currently held.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Holding {
-    /// Who, and for how long.
+    /// Holder and duration.
     pub held: Held,
-    /// How often it was given.
+    /// Number of grants so far.
     pub generation: u64,
-    /// The token that came with it.
+    /// Fencing token of the lease.
     pub token: String,
-    /// The life it was given or last renewed in.
+    /// Incarnation in which the lease was granted or last renewed.
     life: u32,
-    /// When that was sent, and when it was decided at the latest.
+    /// Send time of that request. `by_us` is the latest time at which it was decided.
     sent_us: u64,
     by_us: u64,
 }
 
 impl Holding {
-    /// It runs out then: at the earliest, and at the latest.
+    /// Returns the earliest and the latest possible expiry time.
     #[must_use]
     pub(crate) fn runs_out_us(&self, life: Life) -> (u64, u64) {
         let us = u64::from(self.held.duration.as_ms()) * 1000;
@@ -60,33 +62,33 @@ impl Holding {
         (anew_us, anew_us)
     }
 
-    /// Whether it was given before this life.
+    /// Returns true if the lease was last granted or renewed in an earlier incarnation.
     #[must_use]
     pub(crate) const fn is_of_before(&self, life: Life) -> bool {
         self.life != life.number
     }
 }
 
-/// What a look at the log found of leases, for coverage.
+/// Lease events observed in the log, for coverage.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct LeaseSights {
-    /// One was given.
+    /// A lease was granted.
     pub given: bool,
-    /// One that had run out was given to somebody.
+    /// An expired lease was granted to a new holder.
     pub overtaken: bool,
-    /// One of an earlier life that had run out was.
+    /// An expired lease from an earlier incarnation was granted to a new holder.
     pub overtaken_anew: bool,
-    /// One was renewed with another duration.
+    /// A lease was renewed with a different duration.
     pub changed: bool,
-    /// One of an earlier life was renewed.
+    /// A lease from an earlier incarnation was renewed.
     pub renewed_anew: bool,
-    /// A token of somebody else's ended one.
+    /// Another client's fence ended a lease.
     pub fenced: bool,
-    /// One was given back.
+    /// A lease was released.
     pub released: bool,
 }
 
-/// Whether the lease may be given at that time, to whoever asked so.
+/// Checks that any previous lease may have expired when the new one was granted.
 pub(super) fn check_given(
     before: Option<&Holding>,
     Decided { by_us, life }: Decided,
@@ -96,7 +98,7 @@ pub(super) fn check_given(
     let Some(before) = before else { return Ok(()) };
     let (earliest_us, _) = before.runs_out_us(life);
     if by_us < earliest_us {
-        let what = format!("the lease is given at {by_us} us, and is held until {earliest_us} us: {before:?}");
+        let what = format!("the lease was granted at {by_us} us but is held until {earliest_us} us: {before:?}");
         return broken(Rule::Leases, what);
     }
     sights.overtaken = true;
@@ -104,22 +106,22 @@ pub(super) fn check_given(
     Ok(())
 }
 
-/// Whether what was asked with the lease's token may be done.
+/// Checks that a renewal or release presented the token of a lease that may still be valid.
 pub(super) fn check_ours(before: Option<&Holding>, sent: &LeaseSent, life: Life) -> Result<(), Violation> {
     let token = match &sent.ask {
         LeaseAsk::Renew { token, .. } | LeaseAsk::Release { token } => token,
-        LeaseAsk::Acquire { .. } | LeaseAsk::Inspect => return broken(Rule::Leases, "nothing of the kind was asked"),
+        LeaseAsk::Acquire { .. } | LeaseAsk::Inspect => return broken(Rule::Leases, "the request is neither a renewal nor a release"),
     };
     match before {
         Some(held) if held.token == *token && held.runs_out_us(life).1 > sent.sent_us => Ok(()),
         Some(_) | None => {
-            let what = format!("{:?} of {} us is done, and the lease is {before:?}", sent.ask, sent.sent_us);
+            let what = format!("{:?} sent at {} us was applied, but the lease is {before:?}", sent.ask, sent.sent_us);
             broken(Rule::Leases, what)
         }
     }
 }
 
-/// The lease as an acquisition or a renewal leaves it, if it is what was asked for.
+/// Checks a logged lease against the acquisition or renewal that wrote it, and returns the new lease state.
 pub(super) fn put(
     before: (Option<&Holding>, u64),
     (held, generation): (Held, u64),
@@ -132,7 +134,7 @@ pub(super) fn put(
     let token = match &sent.ask {
         LeaseAsk::Acquire { holder, duration, token } => {
             if (holder, *duration) != (&held.holder, held.duration) {
-                return wrong("is not what was asked");
+                return wrong("does not match the request");
             }
             if generation != last + 1 {
                 return wrong("is not the next generation");
@@ -142,18 +144,18 @@ pub(super) fn put(
         LeaseAsk::Renew { token, duration } => {
             check_ours(before, sent, life)?;
             let is_so = |b: &&Holding| (&b.held.holder, b.generation) == (&held.holder, generation);
-            let Some(before) = before.filter(is_so) else { return wrong("is renewed as another") };
+            let Some(before) = before.filter(is_so) else { return wrong("does not match the renewed lease") };
             if duration.unwrap_or(before.held.duration) != held.duration {
-                return wrong("has another duration");
+                return wrong("has the wrong duration");
             }
             sights.changed |= before.held.duration != held.duration;
             sights.renewed_anew |= before.is_of_before(life);
             token
         }
-        LeaseAsk::Release { .. } | LeaseAsk::Inspect => return wrong("is not what was asked"),
+        LeaseAsk::Release { .. } | LeaseAsk::Inspect => return wrong("does not match the request"),
     };
     Ok(Holding { held, generation, token: token.clone(), life: life.number, sent_us: sent.sent_us, by_us })
 }
 
-/// What a lease gets on top when it runs anew (docs/leases.md).
+/// Grace period added when a lease timer restarts (docs/guides/leases.md).
 const GRACE_US: u64 = 1_000_000;

@@ -1,4 +1,4 @@
-//! The truth about one stream.
+//! Oracle for one stream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,43 +15,43 @@ use crate::truth::Context;
 use crate::truth::lease::Holding;
 use crate::violation::{Rule, Violation, broken};
 
-/// One batch as it lies in the log.
+/// A batch as stored in the log.
 #[derive(Debug, Clone)]
 pub(crate) struct BatchTruth {
-    /// Its first number.
+    /// Sequence number of the first record.
     pub first: u64,
-    /// Whose it is; `None` for a batch that is only a command.
+    /// The attempt that sent the batch, or `None` if the batch is only a command.
     pub attempt: Option<Attempt>,
-    /// Of each record.
+    /// Timestamp of each record.
     pub timestamps: Box<[u64]>,
-    /// Commands in it, by place.
+    /// Commands with their indexes in the batch.
     pub commands: Box<[(u32, Command)]>,
-    /// Its frame.
+    /// Position of the frame.
     pub lsn: Lsn,
-    /// Copies of it that were made later, in order.
+    /// Positions of copies made by the cleaner, oldest first.
     pub copies: Vec<Lsn>,
-    /// Bytes of the frame.
+    /// Size of the frame in bytes.
     pub frame_bytes: u32,
-    /// On the shard's wall clock, in seconds.
+    /// Arrival time in seconds on the shard's wall clock.
     pub arrived_s: u32,
-    /// Metered size of its records.
+    /// Metered size of the records, in bytes.
     pub metered_bytes: u32,
 }
 
 impl BatchTruth {
-    /// Where it is, and where else.
+    /// Returns the positions of the frame and of all its copies.
     pub(crate) fn places(&self) -> impl Iterator<Item = Lsn> {
         [self.lsn].into_iter().chain(self.copies.iter().copied())
     }
 
-    /// The number behind its last record.
+    /// Returns the sequence number after the last record.
     #[must_use]
     pub(crate) const fn end(&self) -> u64 {
         self.first + self.timestamps.len() as u64
     }
 }
 
-/// A value that changes, with the last few it had.
+/// A value together with its recent history.
 #[derive(Debug, Clone)]
 pub(crate) struct Versions<T> {
     last: VecDeque<T>,
@@ -72,62 +72,62 @@ impl<T: PartialEq> Versions<T> {
     }
 
     pub(crate) fn now(&self) -> &T {
-        self.last.back().expect("there is always one")
+        self.last.back().expect("there is always a current value")
     }
 
-    /// How many there were.
+    /// Returns the number of versions so far.
     pub(crate) const fn count(&self) -> u64 {
         self.count
     }
 
-    /// Whether it was this at some time since there were `count`; yes if that is too long ago to tell.
+    /// Returns true if any version since version `count` equals `value`, or if that version is no longer kept.
     pub(crate) fn was(&self, value: &T, count: u64) -> bool {
         self.was_so(count, |v| v == value)
     }
 
-    /// Whether it was like this at some time since there were `count`; yes if that is too long ago to tell.
+    /// Returns true if any version since version `count` matches the predicate, or if that version is no longer kept.
     pub(crate) fn was_so(&self, count: u64, is_so: impl FnMut(&T) -> bool) -> bool {
         let back = usize::try_from(self.count - count + 1).unwrap_or(usize::MAX);
         back > self.last.len() || self.last.iter().rev().take(back).any(is_so)
     }
 }
 
-/// One stream.
+/// The oracle for one stream.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamTruth {
-    /// Its basin.
+    /// Basin of the stream.
     pub basin: BasinId,
-    /// Its name.
+    /// Name of the stream.
     pub name: StreamName,
-    /// Its configuration, and those before.
+    /// Current and recent configurations.
     pub(crate) config: Versions<Arc<ResolvedStreamConfig>>,
-    /// Being deleted since, in milliseconds since the Unix epoch.
+    /// Time of the delete request in Unix milliseconds, if the stream is being deleted.
     pub deleted_ms: Option<u64>,
-    /// Batches of which something is not trimmed, in order.
+    /// Batches with at least one untrimmed record, in order.
     pub batches: VecDeque<BatchTruth>,
-    /// The last few of which all is trimmed: those who were there before the trim may still read them for a while.
+    /// Recent fully trimmed batches. Readers that started before the trim may still read them for a while.
     former: VecDeque<BatchTruth>,
-    /// The last few trims: the trim point, and when the disk had it.
+    /// Recent trims: the trim point and the time at which it became durable.
     trims: VecDeque<(u64, u64)>,
-    /// Records below expired.
+    /// Records below this sequence number have expired.
     pub expired_to: u64,
-    /// Metered size of all records it ever had.
+    /// Metered size of all records ever appended, in bytes.
     pub appended_metered_bytes: u64,
     /// The durable tail.
     pub tail: Position,
-    /// Records below are gone.
+    /// Records below this sequence number are removed.
     pub trim_point: u64,
-    /// The token in force, and those before; empty is none.
+    /// Current and recent fencing tokens. The empty string means none.
     pub(crate) token: Versions<String>,
-    /// What its records are sealed with.
+    /// Cipher of the records.
     pub cipher: Option<Cipher>,
-    /// Its lease, and those before.
+    /// Current and recent leases.
     pub(crate) lease: Versions<Option<Holding>>,
-    /// How often its lease was given.
+    /// Number of leases granted.
     pub leases_given: u64,
-    /// When it was last written, on the shard's wall clock, in seconds.
+    /// Time of the last write in seconds on the shard's wall clock.
     pub written_s: u32,
-    /// The furthest tail that anybody was told.
+    /// Highest tail reported to any client.
     pub told_tail: u64,
 }
 
@@ -164,7 +164,7 @@ impl StreamTruth {
         self.config.push(config);
     }
 
-    /// Decodes a batch of this stream, and says what is wrong with it by itself.
+    /// Decodes a batch of this stream and checks its internal consistency.
     pub(super) fn decode(
         &self,
         frame: &FrameHeader,
@@ -179,16 +179,16 @@ impl StreamTruth {
         let mut place = 0u32;
         for record in StoredRecords::new(payload) {
             let Ok(record) = record else {
-                return broken(Rule::Atomic, format!("stream `{}`: a record that cannot be read", self.name));
+                return broken(Rule::Atomic, format!("stream `{}`: cannot decode a record", self.name));
             };
             if record.position.seq_num != last.seq_num {
-                let what = format!("stream `{}`: {} behind {}", self.name, record.position.seq_num, last.seq_num);
+                let what = format!("stream `{}`: found record {} where {} was expected", self.name, record.position.seq_num, last.seq_num);
                 return broken(Rule::Dense, what);
             }
             let ahead = if self.allows_future() { u64::MAX } else { context.wall_ms_max };
             let timestamp = record.position.timestamp;
             if timestamp < last.timestamp || timestamp > ahead.max(last.timestamp) {
-                let what = format!("stream `{}`: timestamp {timestamp} behind {}", self.name, last.timestamp);
+                let what = format!("stream `{}`: timestamp {timestamp} is out of range after {}", self.name, last.timestamp);
                 return broken(Rule::Timestamps, what);
             }
             match record.command() {
@@ -196,10 +196,10 @@ impl StreamTruth {
                 None => match payload::whose(&record, self.cipher) {
                     Some((whose, at)) if at == place && attempt.is_none_or(|a| a == whose) => attempt = Some(whose),
                     _ if record.sealed.is_some() != self.cipher.is_some() => {
-                        let is = if record.sealed.is_some() { "sealed" } else { "clear" };
-                        return broken(Rule::Sealed, format!("stream `{}` has a {is} record", self.name));
+                        let is = if record.sealed.is_some() { "encrypted" } else { "plaintext" };
+                        return broken(Rule::Sealed, format!("stream `{}` has an unexpected {is} record", self.name));
                     }
-                    _ => return broken(Rule::Atomic, format!("stream `{}`: a body that nobody sent", self.name)),
+                    _ => return broken(Rule::Atomic, format!("stream `{}`: no client sent this body", self.name)),
                 },
             }
             timestamps.push(timestamp);
@@ -209,7 +209,7 @@ impl StreamTruth {
         let said = (frame.first_seq_num, frame.numbers_count, frame.first_timestamp, frame.last_timestamp);
         let is = (self.tail.seq_num, place, timestamps.first().copied().unwrap_or(0), last.timestamp);
         if said != is {
-            return broken(Rule::Atomic, format!("stream `{}`: the frame says {said:?} and is {is:?}", self.name));
+            return broken(Rule::Atomic, format!("stream `{}`: the frame header has {said:?} but the records have {is:?}", self.name));
         }
         let frame_bytes = u32::try_from(frame.frame_bytes()).expect("an extent is a few MiB");
         let (timestamps, commands) = (timestamps.into(), commands.into());
@@ -219,22 +219,22 @@ impl StreamTruth {
         Ok(BatchTruth { first, attempt, timestamps, commands, lsn, copies, frame_bytes, arrived_s, metered_bytes })
     }
 
-    /// Holds a moved frame against the batch that it is a copy of.
+    /// Checks a moved frame against the batch that it copies.
     pub(super) fn moved(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
         let first = frame.first_seq_num;
         let Some(batch) = self.batches.iter_mut().find(|batch| batch.first == first) else {
-            // It was trimmed while its copy was on the way.
+            // The batch was trimmed while its copy was in flight.
             return match frame.end_seq_num() <= self.trim_point {
                 true => Ok(()),
                 false => {
-                    broken(Rule::Dense, format!("stream `{}`: a moved frame of nothing, from {first} on", self.name))
+                    broken(Rule::Dense, format!("stream `{}`: the moved frame at {first} has no original", self.name))
                 }
             };
         };
         let mut is_copy = (frame.arrived_s, frame.metered_bytes) == (batch.arrived_s, batch.metered_bytes)
             && frame.numbers_count as usize == batch.timestamps.len();
         for ((record, timestamp), at) in StoredRecords::new(payload).zip(&batch.timestamps).zip(0u32..) {
-            let Ok(record) = record else { return broken(Rule::Atomic, "a moved record that cannot be read") };
+            let Ok(record) = record else { return broken(Rule::Atomic, "cannot decode a moved record") };
             let is_whole = record.position == Position { seq_num: first + u64::from(at), timestamp: *timestamp };
             let whose = payload::whose(&record, self.cipher);
             let is_theirs = record.command().is_some() || whose.is_some_and(|(whose, _)| Some(whose) == batch.attempt);
@@ -245,20 +245,20 @@ impl StreamTruth {
                 batch.copies.push(lsn);
                 Ok(())
             }
-            false => broken(Rule::Atomic, format!("stream `{}`: a moved frame is no copy, from {first} on", self.name)),
+            false => broken(Rule::Atomic, format!("stream `{}`: the moved frame at {first} differs from its original", self.name)),
         }
     }
 
-    /// Whether timestamps beyond the clock may be in its log, now or by a configuration not so long ago.
+    /// Returns true if the current or a recent configuration allows future timestamps.
     fn allows_future(&self) -> bool {
         self.config.last.iter().any(|c| c.timestamping_uncapped && c.timestamping_mode() != TimestampingMode::Arrival)
     }
 
-    /// Whether a batch may have been admitted under these conditions.
+    /// Checks that the batch matches its request and that the request's conditions held.
     pub(super) fn admits(&self, sent: &Sent, batch: &BatchTruth) -> Result<(), Violation> {
         let name = &self.name;
         if sent.records_count as usize != batch.timestamps.len() {
-            let what = format!("stream `{name}`: {} of {} records", batch.timestamps.len(), sent.records_count);
+            let what = format!("stream `{name}`: {} of {} records were stored", batch.timestamps.len(), sent.records_count);
             return broken(Rule::Atomic, what);
         }
         if sent.basin != self.basin || sent.stream != self.name {
@@ -267,13 +267,13 @@ impl StreamTruth {
         if let Some(wanted) = sent.match_seq_num.filter(|wanted| *wanted != batch.first) {
             return broken(
                 Rule::Conditions,
-                format!("stream `{name}`: admitted at {}, asked for {wanted}", batch.first),
+                format!("stream `{name}`: admitted at {} with match_seq_num {wanted}", batch.first),
             );
         }
         let token = self.token.now();
         match &sent.fencing_token {
             Some(given) if given != token => {
-                broken(Rule::Fenced, format!("stream `{name}`: admitted with `{given}` while `{token}` was in force"))
+                broken(Rule::Fenced, format!("stream `{name}`: admitted with token `{given}` while `{token}` was active"))
             }
             _ if self.deleted_ms.is_some() => {
                 broken(Rule::DeleteLawful, format!("stream `{name}`: admitted while it was being deleted"))
@@ -282,7 +282,7 @@ impl StreamTruth {
         }
     }
 
-    /// Takes a batch. Returns whether that ended a lease: another token than the one in force does.
+    /// Applies a batch. Returns true if it ended a lease by setting a different fencing token.
     pub(super) fn take(&mut self, batch: BatchTruth, now_us: u64) -> bool {
         let mut ends = false;
         let trim_point = self.trim_point;
@@ -315,12 +315,12 @@ impl StreamTruth {
         ends
     }
 
-    /// Metered size of the batches of which something can be read.
+    /// Returns the metered size of all batches that have a readable record.
     pub(crate) fn metered_bytes(&self) -> u64 {
         self.batches.iter().map(|batch| u64::from(batch.metered_bytes)).sum()
     }
 
-    /// Records below `up_to` expire, as the shard says.
+    /// Applies an expiry up to `up_to`, and checks that the records were old enough.
     pub(super) fn expire(&mut self, up_to: u64, context: Context) -> Result<(), Violation> {
         let now_s = seconds(context.wall_ms_max);
         let ages = self.config.last.iter().filter_map(|c| c.retention_age_secs).min();
@@ -328,7 +328,7 @@ impl StreamTruth {
         for batch in gone {
             let is_old = ages.is_some_and(|age| u64::from(batch.arrived_s) + age < u64::from(now_s));
             if !is_old {
-                let what = format!("stream `{}`: expired at {now_s} s what came at {} s", self.name, batch.arrived_s);
+                let what = format!("stream `{}`: a batch expired at {now_s} s although it arrived at {} s", self.name, batch.arrived_s);
                 return broken(Rule::TrimLawful, what);
             }
         }
@@ -338,14 +338,14 @@ impl StreamTruth {
         Ok(())
     }
 
-    /// Whether it may be deleted for being empty, as of `at_ms`.
+    /// Returns true if delete-on-empty may delete the stream at `at_ms`.
     pub(super) fn is_empty_too_long(&self, at_ms: u64) -> bool {
         let min_age = self.config.last.iter().map(|c| c.delete_on_empty_min_age_secs).filter(|age| *age > 0).min();
         let is_empty = self.trim_point == self.tail.seq_num;
         is_empty && min_age.is_some_and(|age| u64::from(self.written_s) + age <= u64::from(seconds(at_ms)))
     }
 
-    /// It is gone, and all its records with it.
+    /// Removes all records because the stream is gone.
     pub(super) fn drop_all(&mut self) {
         self.trim_point = self.tail.seq_num;
         self.batches.clear();
@@ -358,19 +358,19 @@ impl StreamTruth {
         self.former.drain(..too_many);
     }
 
-    /// When a command took this record, if that is not too long ago to tell.
+    /// Returns the time at which a trim command removed this record, if that trim is still kept.
     pub(crate) fn trimmed_us(&self, seq_num: u64) -> Option<u64> {
         self.trims.iter().find(|(to, _)| *to > seq_num).map(|(_, at_us)| *at_us)
     }
 
-    /// The batch that holds this number, or held it until lately.
+    /// Returns the batch that holds this record, including recently trimmed batches.
     #[must_use]
     pub(crate) fn batch_of_late(&self, seq_num: u64) -> Option<&BatchTruth> {
         let holds = |b: &&BatchTruth| b.first <= seq_num && seq_num < b.end();
         self.batch_of(seq_num).or_else(|| self.former.iter().find(holds))
     }
 
-    /// The batch that holds this number.
+    /// Returns the untrimmed batch that holds this record.
     #[must_use]
     pub(crate) fn batch_of(&self, seq_num: u64) -> Option<&BatchTruth> {
         let at = self.batches.partition_point(|b| b.end() <= seq_num);
@@ -378,10 +378,10 @@ impl StreamTruth {
     }
 }
 
-/// Whole seconds.
+/// Converts milliseconds to whole seconds.
 pub(crate) fn seconds(ms: u64) -> u32 {
     u32::try_from(ms / 1000).unwrap_or(u32::MAX)
 }
 
-/// Values remembered of what changes.
+/// Number of versions kept of each changing value.
 const VERSIONS_MAX: usize = 64;

@@ -1,5 +1,6 @@
-//! The truth about access tokens, from the metadata group. Each token that a client asks for has a secret of its own, so
-//! a secret names one issue.
+//! Oracle for access tokens, derived from the metadata group's log.
+//!
+//! Every requested token has a unique secret, so a secret identifies one issue operation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,13 +14,13 @@ use crate::violation::{Rule, Violation, broken};
 #[derive(Debug, Default)]
 pub(crate) struct TokensTruth {
     by_id: BTreeMap<TokenId, Arc<AccessToken>>,
-    /// Every secret there ever was, and until when, in simulated time.
+    /// Every secret ever issued, with the simulated time at which its token was removed.
     secrets: BTreeMap<SecretHash, Option<u64>>,
-    /// When an id was last given.
+    /// Last time at which each ID was free, which is when it was last issued.
     absent_us: BTreeMap<TokenId, u64>,
-    /// When tokens of an id went, and when they would have expired: the last few.
+    /// Recently removed tokens of each ID: removal time and expiry time.
     gone: BTreeMap<TokenId, VecDeque<(u64, Option<u64>)>>,
-    /// A token gave its id to another because it had expired.
+    /// True once an expired token's ID has been reused.
     pub(crate) has_replaced: bool,
 }
 
@@ -31,9 +32,9 @@ impl TokensTruth {
         };
         let before = self.by_id.remove(id);
         match (&before, next) {
-            (None, None) => return broken(Rule::Tokens, format!("token `{id}` is revoked twice")),
+            (None, None) => return broken(Rule::Tokens, format!("token `{id}` was revoked twice")),
             (Some(before), Some(_)) if !before.is_expired(wall_ms_max) => {
-                return broken(Rule::Tokens, format!("token `{id}` is replaced before it has expired"));
+                return broken(Rule::Tokens, format!("token `{id}` was replaced before it expired"));
             }
             (Some(_), _) | (None, Some(_)) => {}
         }
@@ -53,45 +54,45 @@ impl TokensTruth {
         }
         if let Some(token) = next {
             if self.secrets.insert(token.secret, None).is_some() {
-                return broken(Rule::Tokens, format!("token `{id}` is issued twice"));
+                return broken(Rule::Tokens, format!("token `{id}` was issued twice"));
             }
             self.by_id.insert(id.clone(), Arc::clone(token));
         }
         Ok(())
     }
 
-    /// Those that are in force.
+    /// Returns the active tokens.
     #[must_use]
     pub(crate) const fn all(&self) -> &BTreeMap<TokenId, Arc<AccessToken>> {
         &self.by_id
     }
 
-    /// Whether this very token was ever in force.
+    /// Returns true if the token with this secret was ever active.
     #[must_use]
     pub(crate) fn was_issued(&self, secret: &SecretHash) -> bool {
         self.secrets.contains_key(secret)
     }
 
-    /// Whether this very token was in force at some time since.
+    /// Returns true if the token with this secret was active at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_in_force(&self, secret: &SecretHash, since_us: u64) -> bool {
         self.secrets.get(secret).is_some_and(|until| until.is_none_or(|at| at >= since_us))
     }
 
-    /// Whether this very token is gone, or is one that expires.
+    /// Returns true if the token with this secret is gone or has an expiry time.
     #[must_use]
     pub(crate) fn may_have_ended(&self, secret: &SecretHash) -> bool {
         let is_lasting = |token: &AccessToken| token.secret == *secret && token.expires_at_ms.is_none();
         !self.by_id.values().any(|token| is_lasting(token))
     }
 
-    /// Whether the id was free at some time since.
+    /// Returns true if the ID was free at some time since `since_us`.
     #[must_use]
     pub(crate) fn was_absent(&self, id: &TokenId, since_us: u64) -> bool {
         !self.by_id.contains_key(id) || self.absent_us.get(id).is_some_and(|at| *at >= since_us)
     }
 
-    /// Whether at some time since a token had the id, and had not expired at this time of the wall clock.
+    /// Returns true if, at some time since `since_us`, the ID belonged to a token that was unexpired at `wall_ms`.
     #[must_use]
     pub(crate) fn was_taken(&self, id: &TokenId, since_us: u64, wall_ms: u64) -> bool {
         let lives = |expires_at_ms: Option<u64>| expires_at_ms.is_none_or(|at| at > wall_ms);
@@ -101,5 +102,5 @@ impl TokensTruth {
     }
 }
 
-/// Tokens remembered of an id: more than go while a request is under way.
+/// Number of removed tokens kept per ID, which exceeds the number removed during one request.
 const GONE_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! Requests that wait for their answer: what was asked, of which stream, and what was true when it was sent.
+//! In-flight requests: the operation, its stream, and the stream's state when the request was sent.
 
 use engine::event::{Op, ReadLimits, ReadStart, SessionId};
 use model::config::Cipher;
@@ -7,14 +7,14 @@ use model::{BasinId, BasinName, FencingToken, GroupId, SecretHash, ShardId, Stre
 use crate::attempts::LeaseAsk;
 use crate::truth::Ask;
 
-/// A stream by the positions of its names.
+/// Identifies a stream by the indexes of its basin name and stream name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) basin: usize,
     pub(super) stream: usize,
 }
 
-/// What was asked, as far as the answer is judged by it.
+/// The parts of a request that are needed to check its reply.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Asked {
     Append {
@@ -33,7 +33,7 @@ pub(super) enum Asked {
     },
     Follow {
         from: u64,
-        /// When it got there.
+        /// Time at which the reader reached `from`.
         reached_us: u64,
         limits: ReadLimits,
     },
@@ -47,14 +47,14 @@ pub(super) enum Asked {
     EnsureBasin(BasinName),
     ReconfigureBasin(BasinName),
     DeleteBasin(BasinName),
-    /// With whose token, if with one.
+    /// The secret of the new token, and that of the issuing token if there is one.
     IssueToken(SecretHash, Option<SecretHash>),
     RevokeToken(TokenId),
-    /// Is not answered.
+    /// A request that gets no reply.
     Nothing,
 }
 
-/// A stream as a request names it.
+/// The stream that a request addresses.
 #[derive(Debug, Clone)]
 pub(super) struct Named {
     pub(super) group: GroupId,
@@ -62,26 +62,26 @@ pub(super) struct Named {
     pub(super) stream: StreamName,
 }
 
-/// What was true of a stream when the request was sent.
+/// The state of a stream when a request was sent.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Before {
     pub(super) id: StreamId,
-    /// The furthest tail that anybody had been told.
+    /// Highest tail reported to any client.
     pub(super) told_tail: u64,
     /// The durable tail.
     pub(super) tail: u64,
-    /// Records below were gone.
+    /// Records below this sequence number were trimmed.
     pub(super) trim_point: u64,
-    /// It was being deleted.
+    /// True if the stream was being deleted.
     pub(super) is_deleted: bool,
-    /// How many tokens and configurations it had had.
+    /// Number of fencing token versions. `configs` counts configuration versions.
     pub(super) tokens: u64,
     pub(super) configs: u64,
-    /// Likewise of leases.
+    /// Number of lease versions.
     pub(super) leases: u64,
 }
 
-/// A request that is not answered.
+/// A request that has no reply yet.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) client: usize,
@@ -91,7 +91,7 @@ pub(super) struct Pending {
     pub(super) named: Option<Named>,
     pub(super) creates: bool,
     pub(super) sent_us: u64,
-    /// The same on the node's clocks.
+    /// Send time on the node's monotonic clock.
     pub(super) sent_mono_us: u64,
     pub(super) sent_wall_ms: u64,
     pub(super) before: Option<Before>,
@@ -105,28 +105,28 @@ impl Pending {
         Self { client, shard, place, asked, named, creates, sent_us, sent_mono_us, sent_wall_ms, before: None }
     }
 
-    /// Whether the stream that it names is still the one of when it was sent.
+    /// Returns true if `id` is the incarnation that had the name when the request was sent.
     pub(super) fn is_about(&self, id: StreamId) -> bool {
         self.before.is_some_and(|b| b.id == id)
     }
 
-    /// The stream that had the name when it was sent.
+    /// Returns the incarnation that had the name when the request was sent.
     pub(super) fn incarnation(&self) -> Option<StreamId> {
         self.before.map(|before| before.id)
     }
 
-    /// How many leases the stream had had when it was sent.
+    /// Returns the stream's number of lease versions when the request was sent.
     pub(super) fn leases_of(&self, id: StreamId) -> u64 {
         self.before.filter(|before| before.id == id).map_or(1, |before| before.leases)
     }
 
-    /// What of existence it may change.
+    /// Returns whether the request may create or delete its stream.
     pub(super) fn asks(&self) -> Option<Ask> {
         if self.asked == Asked::DeleteStream { Some(Ask::Delete) } else { self.creates.then_some(Ask::Create) }
     }
 }
 
-/// What an append has beside its records.
+/// The options of an append.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Extra {
     pub(super) match_seq_num: Option<u64>,

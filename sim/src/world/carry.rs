@@ -1,4 +1,4 @@
-//! A burst of a shard: events in, effects out; and how the disk answers.
+//! The simulated driver: delivers events to a shard in bursts, executes its effects, and completes its disk jobs.
 
 use engine::event::{
     BasinChange, CheckpointPart, Effect, Event, GroupMessage, Op, Request, TableJob, TierDone, TierJob,
@@ -18,7 +18,7 @@ use crate::violation::{Rule, Violation, broken};
 use crate::zones::Weather;
 
 impl World {
-    /// Puts an event before a shard.
+    /// Adds an event to a shard's inbox and schedules a burst.
     pub(super) fn give(&mut self, node: usize, shard: ShardId, event: Event) {
         let delay_us = self.rng.below(60);
         let seat = &mut self.nodes[node].seats[usize::from(shard.0)];
@@ -43,7 +43,7 @@ impl World {
         Ok(())
     }
 
-    /// A shard takes all that has come, then hears that this is all.
+    /// Delivers all queued events to a shard, followed by `BurstEnd`.
     pub(super) fn burst(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let at = usize::from(shard.0);
         self.nodes[node].seats[at].is_called = false;
@@ -73,7 +73,7 @@ impl World {
         self.check_segments(node, shard)
     }
 
-    /// The shard knows of every file of its log: what it forgets is lost to it until the next start.
+    /// Checks that the shard tracks every segment file. An untracked file is unusable until the next restart.
     fn check_segments(&self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let seat = &self.nodes[node].seats[usize::from(shard.0)];
         let known = seat.shard.as_ref().map_or(0, |machine| machine.stats().segments_count);
@@ -83,7 +83,7 @@ impl World {
         }
         broken(
             Rule::Recycle,
-            format!("{files} segments have a file, {in_the_making} is made, and the shard knows {known}"),
+            format!("{files} segments have a file and {in_the_making} is being created, but the shard tracks {known}"),
         )
     }
 
@@ -129,15 +129,15 @@ impl World {
             | Event::Peer { .. }
             | Event::Drain => None,
         };
-        let machine = seat.shard.as_mut().expect("only a node that is up hears");
+        let machine = seat.shard.as_mut().expect("only a running node receives events");
         machine.step(now, event, &mut seat.effects);
         let (kind, work) = machine.last_step();
         if work > kind.work_max() {
             let what =
-                format!("a step of kind `{}` took {work} units of work, of at most {}", kind.name(), kind.work_max());
+                format!("a step of kind `{}` took {work} units of work; the limit is {}", kind.name(), kind.work_max());
             return broken(Rule::Budget, what);
         }
-        // It looks at every stream, so with many streams it is done now and then.
+        // The check visits every stream, so it runs less often when there are many streams.
         seat.unchecked += CHECKED_STREAMS;
         if seat.unchecked >= machine.stats().streams_count {
             machine.check();
@@ -151,9 +151,10 @@ impl World {
 
     fn check_budgets(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let seat = &self.nodes[node].seats[usize::from(shard.0)];
-        let machine = seat.shard.as_ref().expect("it has just stepped");
+        let machine = seat.shard.as_ref().expect("the shard has just stepped");
         let (stats, config) = (machine.stats(), &seat.config);
-        // A frame takes more than its entry, and four segments are in memory whatever that takes.
+        // An index entry is smaller than its frame, and the entries of four segments stay in memory regardless of the
+        // limit.
         let index_bytes_max = (config.index_bytes_max + INDEX_SLACK_BYTES) as u64 + 4 * config.segment_bytes;
         let extents = (config.extent_bytes_max * (config.in_flight_max + 1)) as u64;
         let bounds = [
@@ -171,7 +172,7 @@ impl World {
             self.coverage.point(Point::Deferred);
         }
         match bounds.into_iter().find(|(_, is, max)| is > max) {
-            Some((what, is, max)) => broken(Rule::Budget, format!("{is} {what}, of at most {max}")),
+            Some((what, is, max)) => broken(Rule::Budget, format!("{is} {what} exceed the limit of {max}")),
             None => Ok(()),
         }
     }
@@ -281,15 +282,15 @@ impl World {
                 self.soon(true_us - self.now_us, node, What::Timer(shard, at_us));
                 Ok(())
             }
-            Effect::SendPeer { .. } | Effect::PublishLeader { .. } => unreachable!("a node without peers"),
+            Effect::SendPeer { .. } | Effect::PublishLeader { .. } => unreachable!("a single node has no peers"),
             Effect::SendGroup { to, message } => {
                 if let GroupMessage::DropBasin(basin) = message
                     && !self.nodes[node].seats[0].truth.basins.is_going(basin)
                 {
-                    return broken(Rule::DeleteLawful, format!("basin {} is dropped and not durably deleted", basin.0));
+                    return broken(Rule::DeleteLawful, format!("basin {} is dropped before its deletion is durable", basin.0));
                 }
                 let shard = self.swarm.routes.shard(to).expect("one node has all groups");
-                // Now and then it is lost, or comes twice.
+                // Occasionally drop or duplicate the message.
                 let delay_us = self.rng.below(200);
                 if delay_us > 0 {
                     self.soon(delay_us, node, What::Message(shard, to, message.clone()));
@@ -308,13 +309,13 @@ impl World {
             BasinChange::Put(info) => {
                 let is_so = truth.get(&info.name).is_some_and(|basin| basin.had(&info));
                 if !is_so && !truth.was_deleting(&info.name, self.now_us.saturating_sub(HEARD_US)) {
-                    return broken(Rule::Basins, format!("basin `{}` is shown and is not so in the log", info.name));
+                    return broken(Rule::Basins, format!("basin `{}` is published in a state that is not in the log", info.name));
                 }
                 self.nodes[node].basins.insert(info.name.clone(), info);
             }
             BasinChange::Removed(name) => {
                 if !truth.was_absent(&name, self.now_us.saturating_sub(HEARD_US)) {
-                    return broken(Rule::Basins, format!("basin `{name}` is shown as gone and is there"));
+                    return broken(Rule::Basins, format!("basin `{name}` is published as removed but still exists"));
                 }
                 self.coverage.point(Point::BasinGone);
                 self.nodes[node].basins.remove(&name);
@@ -323,7 +324,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether an extent may be written there.
+    /// Checks that an extent may be written at this position.
     fn check_write(
         &self,
         node: usize,
@@ -340,7 +341,7 @@ impl World {
             && offset.is_multiple_of(BLOCK_BYTES as u64)
             && len.is_multiple_of(BLOCK_BYTES);
         if !is_placed || !seat.disk.has(segment) {
-            return broken(Rule::Chain, format!("{len} bytes at {offset} of segment {} for lsn {}", segment.0, lsn.0));
+            return broken(Rule::Chain, format!("invalid write of {len} bytes at offset {offset} of segment {} for lsn {}", segment.0, lsn.0));
         }
         if lsn < seat.truth.end() {
             return broken(Rule::Chain, format!("a write at {} below the durable end {}", lsn.0, seat.truth.end().0));
@@ -359,10 +360,10 @@ impl World {
             | Work::Prepare { .. }
             | Work::Checkpoint(_) => false,
         });
-        if overlaps { broken(Rule::Chain, format!("two extents in flight share {}", lsn.0)) } else { Ok(()) }
+        if overlaps { broken(Rule::Chain, format!("two in-flight extents overlap at {}", lsn.0)) } else { Ok(()) }
     }
 
-    /// Whether a segment may be made out of another.
+    /// Checks that a segment may be created, and that the segment it recycles is no longer needed.
     fn check_prepare(
         &self,
         node: usize,
@@ -372,11 +373,11 @@ impl World {
     ) -> Result<(), Violation> {
         let seat = &self.nodes[node].seats[usize::from(shard.0)];
         if seat.disk.has(segment) {
-            return broken(Rule::Recycle, format!("segment {} is made and exists", segment.0));
+            return broken(Rule::Recycle, format!("segment {} is created but already exists", segment.0));
         }
         let Some(old) = recycled else { return Ok(()) };
         if !seat.disk.has(old) {
-            return broken(Rule::Recycle, format!("segment {} is recycled and does not exist", old.0));
+            return broken(Rule::Recycle, format!("segment {} is recycled but does not exist", old.0));
         }
         let geometry = seat.truth.geometry();
         for (group, id, stream) in seat.truth.streams() {
@@ -391,7 +392,8 @@ impl World {
             if let Some(batch) = lost.find(|batch| !is_tiered(batch)) {
                 let copies: Vec<_> = batch.copies.iter().map(|lsn| geometry.segment(*lsn).0).collect();
                 let what = format!(
-                    "segment {} holds records from {} on of stream `{}`, with copies in {copies:?}",
+                    "segment {} is recycled but holds live records from {} of stream `{}`, with copies in \
+                     {copies:?}",
                     old.0, batch.first, stream.name
                 );
                 return broken(Rule::Recycle, what);
@@ -400,12 +402,12 @@ impl World {
         Ok(())
     }
 
-    /// Gives work to the disk.
+    /// Submits a job to the disk and schedules its completion.
     fn begin(&mut self, node: usize, shard: ShardId, work: Work) {
         let slow = self.nodes[node].slow_until_us > self.now_us;
-        // Most devices think of something else now and then, some of them for long: what was asked later ends sooner.
+        // Devices stall occasionally, some for a long time, so jobs can complete out of order.
         let stall_us = if self.rng.one_in(200) { self.rng.pick(&[8_000, 8_000, 8_000, 400_000]) } else { 0 };
-        // An extent that a whole checkpoint overtakes.
+        // Sometimes delay an extent until a whole checkpoint has overtaken it.
         let is_overtaken = matches!(work, Work::Write { .. })
             && self.nodes[node].seats[usize::from(shard.0)].checkpoint != CheckpointPhase::None
             && self.rng.one_in(if self.swarm.has_busy_basins { 3 } else { 10 });
@@ -438,7 +440,7 @@ impl World {
         self.soon(after_us, node, What::DiskEnd(shard, id));
     }
 
-    /// The disk has done something, or failed at it.
+    /// Completes or fails a disk job.
     pub(super) fn disk_end(&mut self, node: usize, shard: ShardId, id: WorkId) -> Result<(), Violation> {
         let at = usize::from(shard.0);
         if let Some(fault) = self.nodes[node].seats[at].doomed.remove(&id) {
@@ -458,7 +460,7 @@ impl World {
                 if is_rare_moment {
                     self.haunt(node, 6);
                 }
-                // One extent durable and not heard of, another on its way: the shortest of moments to die in.
+                // Target the shortest crash window: one extent is durable but unreported, and another is in flight.
                 if is_rare_moment && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(5) {
                     let after_us = self.rng.below(20);
                     self.soon(after_us, node, What::Mishap(Fault::Kill, Repeat::No));
@@ -473,7 +475,7 @@ impl World {
                 seat.tables = TablesPhase::None;
                 let done = seat.disk.make(job);
                 self.give(node, shard, Event::TableDone(done));
-                // A list that is in force, of which the shard has not heard.
+                // Crash when a table list is durable but the shard has not been notified.
                 if is_listed && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(10) {
                     let after_us = self.rng.below(50);
                     self.soon(after_us, node, What::Mishap(Fault::Kill, Repeat::No));
@@ -491,7 +493,7 @@ impl World {
                 let looked = look_in(&self.nodes[node].seats[at].disk.tier.chunks, (group, &chunk), after);
                 self.give(node, shard, Event::Tier(TierDone::Looked(looked)));
             }
-            // Whoever is that early has to be careful.
+            // The listing reflects the bucket at completion time.
             Work::Tier(TierJob::List(group)) => {
                 let listed = self.nodes[node].seats[at].disk.tier.list(group);
                 self.give(node, shard, Event::Tier(TierDone::Listed(Ok(listed))));
@@ -514,7 +516,7 @@ impl World {
             Work::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {}
             Work::Prepare { segment, recycled, .. } => {
-                // What the checkpoint in the making would replay no longer may be gone, and that in force needs it.
+                // The recycled segment may be unnecessary for the new checkpoint but still needed by the active one.
                 let is_between = self.nodes[node].seats[at].checkpoint != CheckpointPhase::None && recycled.is_some();
                 self.give(node, shard, Event::SegmentReady { segment });
                 if is_between && self.swarm.faults.contains_key(&Fault::Kill) && self.rng.one_in(3) {
@@ -534,7 +536,7 @@ impl World {
         Ok(())
     }
 
-    /// Brings the truth up to what is stable.
+    /// Updates the oracle with all newly durable extents.
     pub(super) fn look(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let Self { nodes, attempts, now_us, .. } = self;
         let node = &mut nodes[node];
@@ -543,7 +545,7 @@ impl World {
     }
 }
 
-/// Whether a fault can strike this work.
+/// Returns true if the fault can affect this job.
 pub(super) const fn fits(fault: Fault, work: &Work) -> bool {
     match work {
         Work::Write { .. } => matches!(fault, Fault::WriteError | Fault::SyncError),
@@ -560,11 +562,11 @@ pub(super) const fn fits(fault: Fault, work: &Work) -> bool {
     }
 }
 
-/// Work that fails does so early.
+/// Maximum latency of a failing job.
 const FAILS_US: u64 = 200;
-/// What is durable is heard within this time, or a pause of the process.
+/// Upper bound on the time until a shard is notified of a durable write, including process pauses.
 const HEARD_US: u64 = 10_000_000;
-/// Streams that are checked for each step, on average.
+/// Average number of streams checked per step.
 const CHECKED_STREAMS: u64 = 8;
-/// Beyond the bound of the index: what extents in flight may add.
+/// Allowance above the index limit for the entries of in-flight extents.
 const INDEX_SLACK_BYTES: usize = 128 << 10;

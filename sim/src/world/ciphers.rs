@@ -1,4 +1,4 @@
-//! Streams with a cipher take records that are sealed with it, and no others; the rest is given back.
+//! Encryption checks: a stream accepts only batches encrypted with its cipher, and returns all others to the worker.
 
 use model::StreamId;
 use model::config::Cipher;
@@ -9,7 +9,7 @@ use crate::coverage::Point;
 use crate::violation::{Rule, Violation, broken};
 
 impl World {
-    /// A stream has the cipher that it was made with, and is durably there when it is told of.
+    /// Checks that a reported stream is durable and has the cipher that it was created with.
     pub(super) fn judge_cipher(
         &self,
         node: usize,
@@ -20,15 +20,15 @@ impl World {
         let (group, named) = self.named(node, pending);
         match group.stream_or_gone(id) {
             Some(stream) if stream.cipher != cipher => {
-                let what = format!("stream `{}` has {:?} and is told to have {cipher:?}", named.stream, stream.cipher);
+                let what = format!("stream `{}` has cipher {:?} but was reported with {cipher:?}", named.stream, stream.cipher);
                 broken(Rule::Sealed, what)
             }
             Some(_) => Ok(()),
-            None => broken(Rule::AckedIsDurable, format!("stream `{}` is told of before it is durable", named.stream)),
+            None => broken(Rule::AckedIsDurable, format!("stream `{}` was reported before it was durable", named.stream)),
         }
     }
 
-    /// A batch is given back only if the stream wants it sealed otherwise, and then it is not there.
+    /// Checks that a returned batch really had the wrong cipher and is not in the log.
     pub(super) fn judge_other_cipher(
         &mut self,
         node: usize,
@@ -39,10 +39,10 @@ impl World {
     ) -> Result<(), Violation> {
         self.coverage.point(Point::OtherCipher);
         if let Some((_, first)) = self.attempts.refuse(token).and_then(|sent| sent.found) {
-            return broken(Rule::SentOnce, format!("append {token} is given back and in the log at {first}"));
+            return broken(Rule::SentOnce, format!("append {token} was returned but is in the log at {first}"));
         }
         if cipher == wanted {
-            return broken(Rule::Sealed, format!("append {token} is sealed with {cipher:?}, as is wanted"));
+            return broken(Rule::Sealed, format!("append {token} was returned although its cipher {cipher:?} is correct"));
         }
         self.judge_cipher(node, pending, id, wanted)
     }

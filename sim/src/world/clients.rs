@@ -1,4 +1,5 @@
-//! Clients: who asks what, and when. They know only what they were told, and much of that is out of date.
+//! The client workload of the single-node simulation. Clients know only what replies have shown them, which is often
+//! stale.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::attempts::{LeaseAsk, Sent};
 use crate::coverage::Point;
 use crate::payload::{self, BODY_BYTES_MIN, Part};
 
-/// What clients have been told of a stream.
+/// The clients' shared and possibly stale view of a stream.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known {
     pub(super) tail: u64,
@@ -27,30 +28,30 @@ pub(super) struct Known {
     pub(super) cipher: Option<Cipher>,
 }
 
-/// What a client does for a living.
+/// The behaviour of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trade {
-    /// One request after the other, of any kind.
+    /// Sends one request at a time, of any kind.
     Plain,
-    /// Appends in sessions, several under way.
+    /// Pipelines appends in sessions.
     Session,
-    /// Reads a stream from some place on and follows it.
+    /// Reads a stream from some position and then follows it.
     Follower,
-    /// Comes when it is called: reads a few streams at once.
+    /// Acts only when triggered, and then reads a few streams at once.
     Visitor,
-    /// Wants the lease of a stream, and appends under it.
+    /// Competes for a stream's lease and appends under it.
     Holder,
 }
 
-/// A session as its client sees it.
+/// Client-side state of an append session.
 #[derive(Debug, Clone)]
 struct OpenSession {
     id: SessionId,
-    /// The request that opens it.
+    /// Token of the request that opens the session.
     opened_by: u64,
     place: Place,
     incarnation: Option<StreamId>,
-    /// The place of the next input.
+    /// Index of the next input.
     next: u64,
     is_failed: bool,
 }
@@ -59,14 +60,14 @@ struct OpenSession {
 #[derive(Debug)]
 pub(super) struct Client {
     trade: Trade,
-    /// Requests that are not answered.
+    /// Tokens of the in-flight requests.
     pub(super) waiting: Vec<u64>,
     session: Option<OpenSession>,
-    /// Where a follower is: stream, incarnation, next number, and since when.
+    /// Position of a follower: stream, incarnation, next sequence number, and the time at which it got there.
     following: Option<(Place, StreamId, u64, u64)>,
-    /// Leases that it has, or had.
+    /// Current and former lease of the client.
     pub(super) grants: Grants,
-    /// When its last request arrives: requests of one connection stay in order.
+    /// Arrival time of the client's last request. Requests on one connection stay in order.
     last_arrival_us: u64,
 }
 
@@ -92,7 +93,7 @@ impl Client {
         Self { trade, waiting: Vec::new(), session: None, following: None, grants, last_arrival_us: 0 }
     }
 
-    /// Its connection is gone.
+    /// Resets the client after its connection is lost.
     pub(super) fn reset(&mut self) {
         self.waiting.clear();
         self.session = None;
@@ -101,7 +102,7 @@ impl Client {
 }
 
 impl World {
-    /// The next thing a client does.
+    /// Performs a client's next action.
     pub(super) fn act(&mut self, client: usize) {
         let node = 0;
         if self.clients_stopped {
@@ -112,7 +113,7 @@ impl World {
             return self.act_again(client, again_us);
         }
         match self.clients[client].trade {
-            // Goes on when it is answered.
+            // This client acts again when it receives its reply.
             Trade::Plain => return self.act_plain(client),
             Trade::Visitor => return self.visit(client),
             Trade::Session => self.act_session(client),
@@ -153,7 +154,7 @@ impl World {
         StreamSpec { config: Arc::clone(&self.swarm.configs[at]), cipher: self.swarm.ciphers[cipher] }
     }
 
-    /// A stream as a front resolves it now; `None` when there is no such basin.
+    /// Resolves a stream as a worker would now. Returns `None` if the basin does not exist.
     pub(super) fn target(&self, place: Place) -> Option<Target> {
         let basin = &self.basins[place.basin];
         let info = self.nodes[0].basins.get(basin)?;
@@ -196,7 +197,7 @@ impl World {
             let op = Op::CreateStream { target, spec, request_key: None };
             return self.ask(client, op, Some(place), Asked::CreateStream);
         }
-        // Those are written and read only.
+        // Recorded streams get only appends and reads.
         let dice = self.rng.below(if self.is_witness(place) { 850 } else { 1000 });
         match dice {
             0..630 => self.append(client, place, target, None),
@@ -259,7 +260,7 @@ impl World {
     pub(super) fn act_on_basin(&mut self, client: usize, basin: usize) {
         let basin = self.basins[basin].clone();
         match self.rng.below(8) {
-            // With it go all its streams, so many of them are spared at times.
+            // Deleting a basin deletes all its streams, so do it rarely in runs with many streams.
             0 if !self.swarm.has_many_streams || self.rng.one_in(20) => {
                 self.ask(client, Op::DeleteBasin { basin: basin.clone() }, None, Asked::DeleteBasin(basin))
             }
@@ -279,7 +280,7 @@ impl World {
         }
     }
 
-    /// A checkpoint is begun: what is on its way to the log now must not be in it.
+    /// Sends changes just as a checkpoint starts, to test that in-flight changes are kept out of it.
     pub(super) fn hurry_before_checkpoint(&mut self) {
         if self.clients_stopped {
             return;
@@ -295,7 +296,7 @@ impl World {
         }
     }
 
-    /// All shards would be asked by a front; one is as good here.
+    /// Lists streams on one shard. A worker would query all shards, but one suffices here.
     fn list(&mut self, client: usize, basin_id: BasinId) {
         let shards = self.swarm.placement.shards_count;
         let shard = ShardId(u16::try_from(self.rng.below(u64::from(shards))).expect("few shards"));
@@ -304,7 +305,7 @@ impl World {
         self.send(client, 0, shard, op, None, Asked::List(basin_id, shard));
     }
 
-    /// The stream whose records have been in a log longest.
+    /// Returns the stream with the oldest records in any log.
     fn oldest(&self) -> Option<(Place, Target)> {
         let streams = self.nodes[0].seats.iter().flat_map(|seat| seat.truth.streams());
         let (_, _, oldest) = streams
@@ -316,12 +317,12 @@ impl World {
         self.target(place).map(|target| (place, target))
     }
 
-    /// What an operator does whose log is full.
+    /// Frees log space as an operator would, by trimming or deleting a stream.
     fn make_room(&mut self, client: usize, place: Place, target: Target) {
         if self.rng.percent(25) && !self.is_witness(place) {
             return self.ask(client, Op::DeleteStream { target }, Some(place), Asked::DeleteStream);
         }
-        // Beyond every tail, and of its own: a batch of one command is told by it.
+        // The trim point is beyond every tail. It is also unique, because it identifies this single-command batch.
         let all = (u64::MAX >> 1) - self.last_token;
         self.append_parts(client, place, target, &[Part::Trim(all)], Extra::default());
     }
@@ -336,7 +337,7 @@ impl World {
     }
 
     pub(super) fn fence(&mut self, client: usize, place: Place, target: Target) {
-        // A token of its own for each, so that it is told whose fence is in force; sometimes none.
+        // Each fence sets a unique token so that the active fence can be identified. Some fences clear the token.
         let token = if self.rng.one_in(5) { String::new() } else { format!("t{}", self.last_token + 1) };
         let guard = self.rng.one_in(2).then(|| self.known[self.known_at(place)].token.clone());
         let extra = Extra { fencing_token: guard, create: true, ..Extra::default() };
@@ -387,7 +388,7 @@ impl World {
         self.append_parts(client, place, target, &parts, extra);
     }
 
-    /// As clients think that the stream has its records, which they find out by trying.
+    /// Returns the cipher that clients believe the stream to have. They learn it by trial and error.
     fn cipher(&mut self, place: Place) -> Option<Cipher> {
         let is_wrong = !self.is_witness(place) && self.rng.one_in(40);
         let at = self.rng.at(self.swarm.ciphers.len());
@@ -442,8 +443,8 @@ impl World {
 
     fn read(&mut self, client: usize, target: Target) {
         let place = Place {
-            basin: self.basins.iter().position(|b| *b == target.basin).expect("one of ours"),
-            stream: self.streams.iter().position(|s| *s == target.stream).expect("one of ours"),
+            basin: self.basins.iter().position(|b| *b == target.basin).expect("the basin is part of the workload"),
+            stream: self.streams.iter().position(|s| *s == target.stream).expect("the stream is part of the workload"),
         };
         let known = self.known[self.known_at(place)].clone();
         let start = match self.rng.below(6) {
@@ -479,7 +480,7 @@ impl World {
             return self.end_session(client, &session);
         };
         let target = Target { incarnation: Some(incarnation), ..target };
-        // Now and then as much as makes the device take several extents at a time, or as makes some wait for room.
+        // Occasionally send enough to have several extents in flight, or to make appends wait for space.
         let inputs = match (self.swarm.has_bursts && self.rng.one_in(6), self.rng.one_in(8)) {
             (true, _) => 16,
             (false, true) => SESSION_INPUTS_MAX as u64,
@@ -513,13 +514,13 @@ impl World {
         self.clients[client].session = None;
         let Some(target) = self.target(session.place) else { return };
         let shard = self.swarm.shard_of(target.group);
-        // Its inputs may still be on their way: it stays behind them. Its number is never used again.
+        // Inputs may still be in flight, and this request stays behind them. The session number is never reused.
         self.send(client, 0, shard, Op::EndSession(session.id), None, Asked::Nothing);
     }
 
     fn act_follower(&mut self, client: usize) {
         if let [token] = self.clients[client].waiting[..] {
-            // It is waiting; now and then it has enough of that.
+            // The follower is waiting, and occasionally cancels.
             if self.pending.get(&token).is_some_and(|p| matches!(p.asked, Asked::Follow { .. })) && self.rng.one_in(3) {
                 let shard = self.pending[&token].shard;
                 self.send(client, 0, shard, Op::CancelFollow(token), None, Asked::Nothing);
@@ -545,7 +546,7 @@ impl World {
         self.ask(client, Op::Follow(follow), Some(place), Asked::Follow { from: next, reached_us, limits });
     }
 
-    /// Sends to the shard that the target's group is on; basins are on shard 0.
+    /// Sends a request to the shard of its target group. Basins are on shard 0.
     pub(super) fn ask(&mut self, client: usize, mut op: Op, place: Option<Place>, asked: Asked) {
         let witness = place.filter(|place| self.is_witness(*place));
         if witness.is_some() {
@@ -577,7 +578,7 @@ impl World {
         self.soon(at_us - self.now_us, node, What::Arrive(shard, Box::new(request)));
     }
 
-    /// A client gets its answer.
+    /// Delivers a reply to its client.
     pub(super) fn hear(&mut self, pending: &Pending, token: u64, reply: &Reply) {
         let client = pending.client;
         self.clients[client].waiting.retain(|t| *t != token);
@@ -592,11 +593,11 @@ impl World {
             }
             Trade::Visitor => {}
             Trade::Holder => {
-                let place = pending.place.expect("all that it asks is of a stream");
+                let place = pending.place.expect("a lease holder only sends stream requests");
                 self.clients[client].grants.hear(place, &pending.asked, reply);
             }
             Trade::Session => match (&mut self.clients[client].session, reply) {
-                // An answer to the opening of an earlier session says nothing of this one.
+                // Ignore replies that belong to an earlier session.
                 (Some(session), _) if session.opened_by > token => {}
                 (Some(session), Reply::Opened(id, _)) => session.incarnation = Some(*id),
                 (Some(session), _) if session.incarnation.is_none() => self.clients[client].session = None,
@@ -615,7 +616,7 @@ impl World {
         }
     }
 
-    /// After a crash: nobody's connection is there, and those who wait for an answer to go on must be woken.
+    /// Resets all connections after a crash, and wakes the clients that were waiting for a reply.
     pub(super) fn reset_clients(&mut self) {
         for client in 0..self.clients.len() {
             let was_waiting = !self.clients[client].waiting.is_empty();
@@ -654,7 +655,7 @@ impl World {
     }
 }
 
-/// Takes back the wish that a missing stream be made.
+/// Disables the automatic creation of a missing stream.
 fn create_nothing(op: &mut Op) {
     match op {
         Op::Append(Append { create, .. })
@@ -665,5 +666,5 @@ fn create_nothing(op: &mut Op) {
     }
 }
 
-/// Inputs of a session under way, beyond which its client waits.
+/// Maximum number of in-flight session inputs before the client waits.
 const SESSION_INPUTS_MAX: usize = 8;

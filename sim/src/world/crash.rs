@@ -1,4 +1,4 @@
-//! Dying, and coming back: what the disk keeps, what recovery makes of it, and whether both agree with the truth.
+//! Crashes and restarts: verifies that the surviving disk contents and the recovered shard both agree with the oracle.
 
 use engine::event::{
     Effect, Effects, LeaseInfo, LeaseRequest, Op, Reply, ReplyTo, Request, StorageOf, StreamInfo, Target,
@@ -14,7 +14,7 @@ use crate::truth::{Life, StreamTruth};
 use crate::violation::{Rule, Violation, broken};
 
 impl World {
-    /// The process ends here and now, of this fault or, without one, of an error it was told.
+    /// Kills the process immediately. `cause` is the injected fault, or `None` if the process exits on an I/O error.
     pub(super) fn die(&mut self, node: usize, of: Option<Fault>) -> Result<(), Violation> {
         self.nodes[node].dies_after = None;
         for at in 0..self.nodes[node].seats.len() {
@@ -29,7 +29,7 @@ impl World {
         self.nodes[node].paused_until_us = 0;
         self.nodes[node].basins.clear();
         self.nodes[node].tokens.clear();
-        // What was sent is not answered any more; what came of it is seen when the node is back.
+        // In-flight requests get no reply. The oracle has determined their outcomes from the disk.
         let pending = std::mem::take(&mut self.pending);
         let (found, gone) = self.attempts.forget(pending.keys().copied());
         if found > 0 {
@@ -52,7 +52,7 @@ impl World {
         Ok(())
     }
 
-    /// What was on its way to one disk arrives or does not.
+    /// Crashes one shard, so that its in-flight writes are partly applied.
     fn tear(&mut self, node: usize, at: usize, phases: &[Phase]) -> Result<(), Violation> {
         self.check_rest(node, ShardId(u16::try_from(at).expect("few shards")))?;
         let tear = self.rng.pick(&Tear::ALL);
@@ -71,7 +71,7 @@ impl World {
         self.damage(node, shard, phases)
     }
 
-    /// The process starts again on what the disks hold.
+    /// Restarts the process from its disks.
     pub(super) fn restart(&mut self, node: usize) -> Result<(), Violation> {
         self.nodes[node].is_up = true;
         self.counts.lives += 1;
@@ -109,7 +109,7 @@ impl World {
         Ok(())
     }
 
-    /// Trouble at a moment that is rare and short: the first of a life, or when several extents are under way.
+    /// Sometimes injects a fault into a rare and short window: just after a start, or with several extents in flight.
     pub(super) fn haunt(&mut self, node: usize, one_in: u64) {
         let faults: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| !f.goes_with_a_crash()).collect();
         if faults.is_empty() || !self.rng.one_in(one_in) || self.faults_stopped {
@@ -117,7 +117,7 @@ impl World {
         }
         let visitor = self.swarm.clients_count;
         self.soon(1, node, What::Act(visitor));
-        // Making a segment at such a moment is rarer still, so its failure is tried more often.
+        // Segment creation within such a window is rarer still, so its failure is chosen more often.
         let no_space = faults.contains(&Fault::NoSpaceSegment) && self.rng.one_in(5);
         let fault = if no_space { Fault::NoSpaceSegment } else { self.rng.pick(&faults) };
         let after_us = self.rng.below(250);
@@ -132,16 +132,16 @@ impl World {
         };
         let (end, streams) = (seat.truth.end(), seat.truth.streams().count() as u64);
         if !seat.truth.goes_on_at(recovered.end) {
-            let what = format!("recovery ends at {} and the chain of synced extents at {}", recovered.end.0, end.0);
+            let what = format!("recovery ends at {}, but the chain of synced extents ends at {}", recovered.end.0, end.0);
             return broken(Rule::ComesBack, what);
         }
         if recovered.streams_count != streams {
-            return broken(Rule::ComesBack, format!("{} streams come back of {streams}", recovered.streams_count));
+            return broken(Rule::ComesBack, format!("recovered {} streams instead of {streams}", recovered.streams_count));
         }
         Ok((machine, recovered))
     }
 
-    /// Asks the shard that has just come back about every stream, before anything else is asked of it.
+    /// Queries every stream of a shard that has just recovered, before it receives any other request.
     fn audit(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let now_us = self.now_us;
         let now = self.nodes[node].now(now_us);
@@ -158,7 +158,7 @@ impl World {
             for effect in effects.drain() {
                 match effect {
                     Effect::Reply { to, reply } if to == reply_to => answer = Some(reply),
-                    // What it begins meanwhile it begins once.
+                    // The shard emits any other effect only once, so keep it for execution.
                     other => others.push(other),
                 }
             }
@@ -175,24 +175,24 @@ impl World {
             let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
             let Some(Reply::Streams(listed, _)) = ask(Op::ListStreams { basin_id, prefix, start_after, limit: 1000 })
             else {
-                return broken(Rule::ComesBack, "a listing is not answered");
+                return broken(Rule::ComesBack, "a listing got no reply");
             };
             let stored = stored_of(ask(Op::MeterStorage(StorageOf::Basin(basin_id))))?;
             let streams = seat.truth.streams().filter(|(_, _, s)| s.basin == basin_id && s.deleted_ms.is_none());
             let least: u64 = streams.map(|(_, _, s)| s.metered_bytes()).sum();
             if stored < least {
-                return broken(Rule::ComesBack, format!("{stored} bytes of a basin are counted of {least}"));
+                return broken(Rule::ComesBack, format!("a basin's usage is {stored} bytes, but must be at least {least}"));
             }
             let is_so = |info: &&StreamInfo| {
                 let found = seat.truth.groups().find_map(|group| group.named(basin_id, &info.name));
                 found.is_some_and(|(_, stream)| stream.cipher == info.cipher)
             };
             if let Some(info) = listed.iter().find(|info| !is_so(info)) {
-                return broken(Rule::ComesBack, format!("stream `{}` comes back with {:?}", info.name, info.cipher));
+                return broken(Rule::ComesBack, format!("stream `{}` was recovered with cipher {:?}", info.name, info.cipher));
             }
             let there = seat.truth.streams().filter(|(_, _, s)| s.basin == basin_id).count();
             if listed.len() != there {
-                return broken(Rule::ComesBack, format!("{} streams are listed of {there}", listed.len()));
+                return broken(Rule::ComesBack, format!("{} streams are listed instead of {there}", listed.len()));
             }
         }
         if held_count > 0 {
@@ -202,7 +202,7 @@ impl World {
     }
 }
 
-/// Tail, configuration and life of a stream that has come back must be exactly what the disk says.
+/// Checks that the tail, configuration and deletion state of a recovered stream match the oracle exactly.
 fn audit_stream(
     group: GroupId,
     id: StreamId,
@@ -215,24 +215,24 @@ fn audit_stream(
         (Some(Reply::Tail(tail)), None) if *tail == stream.tail => {}
         (Some(Reply::Failed(_)), Some(_)) => return Ok(()),
         _ => {
-            let what = format!("stream `{}` ends at {:?} and comes back as {reply:?}", stream.name, stream.tail);
+            let what = format!("stream `{}` ends at {:?} but was recovered as {reply:?}", stream.name, stream.tail);
             return broken(Rule::ComesBack, what);
         }
     }
     match ask(Op::GetStreamConfig { target: target.clone() }) {
         Some(Reply::StreamConfig(config)) if config == *stream.config.now() => {}
-        other => return broken(Rule::Configuration, format!("stream `{}` comes back with {other:?}", stream.name)),
+        other => return broken(Rule::Configuration, format!("stream `{}` was recovered with {other:?}", stream.name)),
     }
     let stored = stored_of(ask(Op::MeterStorage(StorageOf::Stream(target))))?;
-    // What is trimmed counts as long as the log keeps it for what lies beside it.
+    // Trimmed records may count toward usage while neighbouring records keep them in the log.
     let lawful = stream.metered_bytes()..=stream.appended_metered_bytes;
     if lawful.contains(&stored) {
         return Ok(());
     }
-    broken(Rule::ComesBack, format!("stream `{}`: {stored} bytes are counted of {lawful:?}", stream.name))
+    broken(Rule::ComesBack, format!("stream `{}`: usage is {stored} bytes, outside {lawful:?}", stream.name))
 }
 
-/// Whoever held its lease holds it again, for all of its time. Returns whether anybody does.
+/// Checks that a recovered lease has the same holder and its full duration. Returns true if the lease is held.
 pub(super) fn audit_lease(
     group: GroupId,
     id: StreamId,
@@ -253,7 +253,7 @@ pub(super) fn audit_lease(
     match reply {
         Some(Reply::Lease(lease)) if lease == is => Ok(is.is_some()),
         other => {
-            broken(Rule::ComesBack, format!("the lease of `{}` is {is:?} and comes back as {other:?}", stream.name))
+            broken(Rule::ComesBack, format!("the lease of `{}` is {is:?} but was recovered as {other:?}", stream.name))
         }
     }
 }
@@ -261,11 +261,11 @@ pub(super) fn audit_lease(
 fn stored_of(reply: Option<Reply>) -> Result<u64, Violation> {
     match reply {
         Some(Reply::Stored(stored)) => Ok(stored.iter().map(|(_, bytes)| bytes).sum()),
-        other => broken(Rule::ComesBack, format!("asked what is stored, a shard says {other:?}")),
+        other => broken(Rule::ComesBack, format!("unexpected reply to a storage usage request: {other:?}")),
     }
 }
 
-/// One incarnation, as a request names it.
+/// Builds a request target for one incarnation of a stream.
 pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamTruth) -> Target {
     Target {
         group,
@@ -277,9 +277,10 @@ pub(super) fn target_of(group: GroupId, id: StreamId, stream: &StreamTruth) -> T
     }
 }
 
-/// What this copy of the checkpoint says was durable when it ended; the log's start without one.
+/// Returns the durable position recorded at the end of this checkpoint copy, or the start of the log without one.
 pub(super) fn checkpoint_durable(disk: &Disk, copy: CheckpointCopy) -> Lsn {
-    // magic 8, then pieces: kind 1, bytes 4, crc 4, payload. The last is of kind 5 and begins with it.
+    // Layout: magic 8, then pieces of kind 1, bytes 4, crc 4, payload. The last piece has kind 5 and starts with the
+    // position.
     const END: u8 = 5;
     let find = |bytes: &[u8]| {
         let mut rest = bytes.get(8..)?;
@@ -295,7 +296,7 @@ pub(super) fn checkpoint_durable(disk: &Disk, copy: CheckpointCopy) -> Lsn {
     disk.checkpoint(copy).and_then(find).unwrap_or(Lsn(0))
 }
 
-/// The place of a log behind which recovery looks, as this copy of the checkpoint says it; the log's start without one.
+/// Returns the replay start recorded in this checkpoint copy, or the start of the log without one.
 pub(super) fn replay_end(disk: &Disk, copy: CheckpointCopy) -> Lsn {
     // magic 8 | kind 1, bytes 4, crc 4 | directory 16, shard 2, segment bytes 8 | replay end
     const REPLAY_AT: usize = 8 + 9 + 26;

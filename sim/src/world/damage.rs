@@ -1,8 +1,11 @@
-//! Damage that must be refused or told: on the disk of a node that is down, tried out, judged, and put right again.
+//! Corruption tests: the disk of a stopped node is corrupted, recovery is checked on it, and the corruption is
+//! reverted.
 //!
-//! One node has no second copy but of its checkpoint, so nothing else may be survived by luck: recovery refuses, or what it brings back is
-//! exactly the truth and reads of what is damaged fail. One thing cannot be seen by anybody: that the very last extents
-//! are gone as if they had never been written, when nothing on the disk was written after them (docs/durability.md).
+//! A single node has a second copy only of its checkpoint, so it must never survive other corruption by luck. Either
+//! recovery fails, or the recovered state matches the oracle exactly and reads of corrupt data fail.
+//!
+//! One case is undetectable: the loss of the very last extents, when nothing on the disk was written after them
+//! (docs/concepts/durability.md).
 
 use std::collections::BTreeMap;
 
@@ -22,28 +25,28 @@ use crate::scratch::{Scratch, is_at_end};
 use crate::truth::{StreamTruth, Truth};
 use crate::violation::{Rule, Violation, broken};
 
-/// What was changed, to be put right.
+/// The information needed to revert a corruption.
 enum Undo {
     Bytes(SegmentNo, Vec<(usize, Vec<u8>)>),
     Segment(Hidden),
-    /// Both copies as they were, and how many are whole now.
+    /// The original checkpoint copies, and the number that are still intact.
     Checkpoints([Option<Vec<u8>>; 2], usize),
     Nothing,
 }
 
 impl World {
-    /// Tries out what this run has of damages.
+    /// Tests each kind of corruption that is enabled in this run.
     pub(super) fn damage(&mut self, node: usize, shard: ShardId, phases: &[Phase]) -> Result<(), Violation> {
         if self.faults_stopped {
             return Ok(());
         }
         if self.nodes[node].seats[usize::from(shard.0)].config.has_tier && self.rng.one_in(3) {
-            // As if the disk were lost with the process.
+            // Simulate losing the disk together with the process.
             let now = self.nodes[node].now(self.now_us);
             check_restore(&self.nodes[node].seats[usize::from(shard.0)], now)?;
         }
         let damages: Vec<Fault> = self.swarm.faults.keys().copied().filter(|f| is_damage(*f)).collect();
-        // Each costs a recovery, so a crash at a common moment gets two of them, and a rare one all.
+        // Each test costs a recovery, so a crash in a common phase gets two kinds, and one in a rare phase gets all.
         let is_common = phases.iter().all(|phase| matches!(phase, Phase::Idle | Phase::OneExtent));
         let chosen = if is_common { [self.rng.below(8), self.rng.below(8)].into() } else { Vec::new() };
         for fault in damages {
@@ -60,7 +63,7 @@ impl World {
         Ok(())
     }
 
-    /// Damages the disk; `None` when there is nothing of the kind to damage.
+    /// Corrupts the disk. Returns `None` if it has nothing that this fault can corrupt.
     fn damage_once(&mut self, node: usize, shard: ShardId, fault: Fault) -> Option<Undo> {
         let Self { nodes, rng, .. } = self;
         let seat = &mut nodes[node].seats[usize::from(shard.0)];
@@ -86,7 +89,7 @@ impl World {
                         bytes[sector..sector + SECTOR_BYTES].fill(0);
                     }
                     _ => {
-                        // Another extent's write came here: a whole and valid one, of another place.
+                        // A misdirected write: valid data of another extent lands at this position.
                         let other = extents[rng.at(extents.len())];
                         let (from, from_segment) = (offset_of(other.lsn), geometry.segment(other.lsn));
                         let source = seat.disk.bytes(from_segment).get(from..from + 4096)?.to_vec();
@@ -96,7 +99,7 @@ impl World {
                 Some(undo)
             }
             Fault::DamageLyingFlush => {
-                // The last few writes were acknowledged by the device and are not there, some of them, or in part.
+                // The device acknowledged the last few writes, but lost some of them wholly or partly.
                 let back = rng.between(1, 6);
                 let last: Vec<_> = extents.iter().rev().take(usize::try_from(back).expect("small")).collect();
                 let segment = geometry.segment(last.first()?.lsn);
@@ -162,15 +165,15 @@ impl World {
             }
             return match Scratch::recover(config, &seat.disk, now) {
                 Err(_) => Ok(()),
-                Ok(_) => broken(Rule::Foreign, "a log of other shards is taken up"),
+                Ok(_) => broken(Rule::Foreign, "a log written with a different shard count was accepted"),
             };
         }
         let mut scratch = match Scratch::recover(config, &seat.disk, now) {
             Ok(scratch) => scratch,
-            Err(error) if error.to_string().is_empty() => return broken(Rule::DamageTold, "a refusal without a word"),
+            Err(error) if error.to_string().is_empty() => return broken(Rule::DamageTold, "recovery failed with an empty error message"),
             Err(error) => {
                 if matches!(undo, Undo::Checkpoints(_, 1..)) {
-                    return broken(Rule::ComesBack, format!("a copy of the checkpoint is whole, and yet: {error}"));
+                    return broken(Rule::ComesBack, format!("recovery failed although one checkpoint copy is intact: {error}"));
                 }
                 coverage.point(Point::DamageRefused);
                 return Ok(());
@@ -182,18 +185,18 @@ impl World {
         let used = scratch.recovered.mend.unwrap_or(CheckpointCopy::First);
         let (end, truth) = (scratch.recovered.end, &seat.truth);
         if end > truth.end() && !truth.goes_on_at(end) {
-            return broken(Rule::DamageTold, format!("recovery goes on to {} beyond {}", end.0, truth.end().0));
+            return broken(Rule::DamageTold, format!("recovery continued to {}, beyond the durable end {}", end.0, truth.end().0));
         }
         if end < truth.end() {
             if says_more(truth, (&seat.disk, used), end, undo) {
-                let what = format!("durable extents from {} to {} are dropped in silence", end.0, truth.end().0);
+                let what = format!("the durable extents from {} to {} were silently dropped", end.0, truth.end().0);
                 return broken(Rule::DamageTold, what);
             }
             coverage.point(Point::DamageTailUnseen);
             return Ok(());
         }
-        // Reads are much of the work of a run. What lies behind the checkpoint was proved when it was replayed, so what is
-        // read is what lies in the damage, and everything only now and then.
+        // Reads dominate the cost of a run, and replay has already verified everything after the checkpoint. So usually
+        // read only the streams that the corruption touches.
         let everything = rng.one_in(8);
         let told = check_reads(truth, &mut scratch, &seat.disk, |stream| everything || touches(truth, stream, undo))?;
         coverage.point(if told { Point::DamageRead } else { Point::DamageHarmless });
@@ -230,8 +233,8 @@ fn put_right(disk: &mut Disk, undo: Undo) {
     }
 }
 
-/// Whether something on the damaged disk says that more than `end` was durable: an intact extent that was written after
-/// that, or the checkpoint.
+/// Returns true if the corrupt disk holds evidence that the log was durable beyond `end`: an intact later extent, or
+/// the checkpoint.
 fn says_more(truth: &Truth, (disk, used): (&Disk, CheckpointCopy), end: Lsn, undo: &Undo) -> bool {
     let geometry = truth.geometry();
     let is_damaged = |lsn: Lsn, to: Lsn| match undo {
@@ -247,7 +250,7 @@ fn says_more(truth: &Truth, (disk, used): (&Disk, CheckpointCopy), end: Lsn, und
     by_extent || replay_end(disk, used).max(checkpoint_durable(disk, used)) > end
 }
 
-/// Whether the stream has records in what was changed.
+/// Returns true if the stream has records in the corrupted range.
 fn touches(truth: &Truth, stream: &StreamTruth, undo: &Undo) -> bool {
     let geometry = truth.geometry();
     match undo {
@@ -261,13 +264,15 @@ fn touches(truth: &Truth, stream: &StreamTruth, undo: &Undo) -> bool {
     }
 }
 
-/// Everywhere that records of the stream are, and how long each frame is.
+/// Returns the position and size of every frame of the stream, including copies.
 fn places_of(stream: &StreamTruth) -> impl Iterator<Item = (Lsn, u32)> {
     stream.batches.iter().flat_map(|batch| batch.places().map(|lsn| (lsn, batch.frame_bytes)))
 }
 
-/// Reads all records of these streams: each must be what was appended, or the read must say that it is damaged. Returns
-/// whether any did. No lease lies in what a read can lose: all of them are there.
+/// Reads all records of the selected streams. Each read must return the appended records or report corruption. Returns
+/// true if any read reported corruption.
+///
+/// Leases do not depend on readable records, so all of them must be present.
 pub(super) fn check_reads(
     truth: &Truth,
     scratch: &mut Scratch,
@@ -289,14 +294,14 @@ pub(super) fn check_reads(
                     break;
                 }
                 other => {
-                    let what = format!("stream `{}` from {next} on is answered with {other:?}", stream.name);
+                    let what = format!("unexpected reply to a read of stream `{}` from {next}: {other:?}", stream.name);
                     return broken(Rule::ReadContents, what);
                 }
             };
             let before = next;
             for record in read.batches.iter().flat_map(|b| &b.runs).flat_map(|run| StoredRecords::new(run)) {
                 let Ok(record) = record else {
-                    return broken(Rule::DamageTold, format!("stream `{}`: damaged records are served", stream.name));
+                    return broken(Rule::DamageTold, format!("stream `{}`: corrupt records were served", stream.name));
                 };
                 let batch = stream.batch_of(next);
                 let is_same = record.position.seq_num == next
@@ -305,18 +310,18 @@ pub(super) fn check_reads(
                         None => payload::whose(&record, stream.cipher).map(|(attempt, _)| attempt) == batch.attempt,
                     });
                 if !is_same {
-                    let what = format!("stream `{}`: {next} is not what was appended", stream.name);
+                    let what = format!("stream `{}`: record {next} differs from the appended record", stream.name);
                     return broken(Rule::DamageTold, what);
                 }
                 next += 1;
             }
             if next == before && is_at_end(&read) {
-                return broken(Rule::ComesBack, format!("stream `{}` ends at {next}", stream.name));
+                return broken(Rule::ComesBack, format!("stream `{}` ends early at {next}", stream.name));
             }
             if next == before {
                 return broken(
                     Rule::ReadContents,
-                    format!("stream `{}`: a read from {next} brings nothing", stream.name),
+                    format!("stream `{}`: a read from {next} returned nothing", stream.name),
                 );
             }
         }
@@ -324,8 +329,10 @@ pub(super) fn check_reads(
     Ok(told)
 }
 
-/// Makes the log again from the tier alone. What is in it is a beginning of what every stream has; whether it could be made.
-/// Of streams of the class Standard it is all that was acknowledged.
+/// Restores the log from the tier alone, and checks that it holds a prefix of every stream. For Standard streams, the
+/// prefix must include every acknowledged record.
+///
+/// Returns true if every group had a catalog.
 pub(super) fn check_restore(seat: &crate::node::Seat, now: Now) -> Result<bool, Violation> {
     let ids: Vec<_> = seat.truth.groups().map(|group| group.id()).collect();
     let is_known = ids.iter().all(|id| seat.disk.tier.has_catalog(*id));
@@ -339,13 +346,13 @@ pub(super) fn check_restore(seat: &crate::node::Seat, now: Now) -> Result<bool, 
     let disk = Disk::restored(seat.config.segment_bytes, tier, log);
     let mut scratch = match Scratch::recover(seat.config.clone(), &disk, now) {
         Ok(scratch) => scratch,
-        Err(error) => return broken(Rule::ComesBack, format!("what was restored is refused: {error}")),
+        Err(error) => return broken(Rule::ComesBack, format!("recovery of the restored log failed: {error}")),
     };
     check_beginnings(&seat.truth, &mut scratch, &disk, &seat.promised)?;
     Ok(is_known)
 }
 
-/// What a log has that was made from the tier is a beginning of what its streams had.
+/// Checks that each stream of a restored log is a prefix of the original stream.
 fn check_beginnings(
     truth: &Truth,
     scratch: &mut Scratch,
@@ -353,7 +360,7 @@ fn check_beginnings(
     promised: &BTreeMap<(GroupId, StreamId), u64>,
 ) -> Result<(), Violation> {
     for (group, id, stream) in truth.streams().filter(|(_, _, s)| s.deleted_ms.is_none()) {
-        // It may have been made since.
+        // The stream may have been created after the last upload.
         let tail = match scratch.ask(disk, Op::CheckTail { target: target_of(group, id, stream), create: None }) {
             Some(Reply::Tail(tail)) => Some(tail.seq_num),
             Some(_) | None => None,
@@ -361,17 +368,17 @@ fn check_beginnings(
         let promised = promised.get(&(group, id)).copied().filter(|promised| *promised > stream.trim_point);
         if promised.is_some_and(|promised| tail.is_none_or(|tail| tail < promised)) {
             let what =
-                format!("stream `{}` is restored up to {tail:?}, and was acknowledged up to {promised:?}", stream.name);
+                format!("stream `{}` was restored up to {tail:?} but acknowledged up to {promised:?}", stream.name);
             return broken(Rule::AckedIsDurable, what);
         }
         let Some(tail) = tail else { continue };
         if tail > stream.tail.seq_num {
-            return broken(Rule::ComesBack, format!("stream `{}` is restored up to {tail}", stream.name));
+            return broken(Rule::ComesBack, format!("stream `{}` was restored up to {tail}, beyond its tail", stream.name));
         }
         let mut next = stream.trim_point;
         while next < tail {
             let Some(Reply::Read(read)) = scratch.read(disk, target_of(group, id, stream), next) else {
-                let what = format!("stream `{}`: what was restored cannot be read from {next} on", stream.name);
+                let what = format!("stream `{}`: cannot read the restored records from {next}", stream.name);
                 return broken(Rule::ComesBack, what);
             };
             let before = next;
@@ -383,16 +390,16 @@ fn check_beginnings(
                     is_command || stream.batch_of(next).is_some_and(|batch| attempt == batch.attempt)
                 });
                 if !is_same {
-                    return broken(Rule::ComesBack, format!("stream `{}`: {next} is restored as another", stream.name));
+                    return broken(Rule::ComesBack, format!("stream `{}`: restored record {next} differs from the original", stream.name));
                 }
                 next += 1;
             }
             if next == stream.trim_point && is_at_end(&read) {
-                // Nothing of it was in the tier, and its numbers are not given again.
+                // None of its records were in the tier, and its sequence numbers are not reused.
                 break;
             }
             if next == before {
-                return broken(Rule::ComesBack, format!("stream `{}`: nothing is restored at {next}", stream.name));
+                return broken(Rule::ComesBack, format!("stream `{}`: no record was restored at {next}", stream.name));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The end: faults stop, everything must work again, and all that was acknowledged is read from the disk alone.
+//! Final phase of a single-node run: faults stop, service must resume, and all acknowledged data is read back from the
+//! disk alone.
 
 use engine::event::Event;
 use engine::shard::{CheckpointCopy, LogImage};
@@ -16,11 +17,11 @@ impl World {
         self.faults_stopped = true;
         let now_us = self.now_us;
         for node in &mut self.nodes {
-            // The wall clock is set right: what is deleted goes at its time by that clock.
+            // Move the wall clock back to its highest reading, because deletions are scheduled by that clock.
             let behind_ms = node.wall_ms_max.saturating_sub(node.clock.now(now_us).wall_ms);
             node.jumped_us = Some(now_us);
             node.clock.jump(i64::try_from(behind_ms).expect("jumps are small"));
-            // A pause ends by itself: what came during it must keep its order.
+            // Let a pause end by itself, so that the events delayed by it keep their order.
             node.slow_until_us = 0;
             node.dies_after = None;
             for seat in &mut node.seats {
@@ -32,19 +33,19 @@ impl World {
         while self.nodes.iter().any(|node| !node.is_up) {
             self.run_until(self.now_us + 1_000_000)?;
         }
-        // What slow disks still have to do, and then some time to work.
+        // Let slow disks finish their jobs before measuring progress.
         self.run_until(self.now_us + 10_000_000)?;
         let acks = self.counts.acks;
         self.run_until(self.now_us + 60_000_000)?;
         if self.counts.acks == acks && self.swarm.think_us < 1_000_000 {
             let what = self.nodes.iter().flat_map(|n| &n.seats).map(state_of).collect::<Vec<_>>().join("; ");
-            return broken(Rule::Heals, format!("no append is acknowledged in a minute without faults: {what}"));
+            return broken(Rule::Heals, format!("no append was acknowledged during a minute without faults: {what}"));
         }
         self.clients_stopped = true;
-        // Longer than a shard may be late for its deadlines: what was written last and does not live long is due, too.
+        // Wait longer than a shard may be late for a deadline, so that recent short-lived records are also due.
         self.run_until(self.now_us + 100_000_000)?;
         if let Some((token, pending)) = self.pending.iter().find(|(_, p)| !matches!(p.asked, Asked::Follow { .. })) {
-            let what = format!("request {token} ({:?}) of {} us was never answered", pending.asked, pending.sent_us);
+            let what = format!("request {token} ({:?}) sent at {} us never got a reply", pending.asked, pending.sent_us);
             return broken(Rule::Answered, what);
         }
         for (token, pending) in &self.pending {
@@ -52,7 +53,7 @@ impl World {
             let truth = &self.nodes[0].seats[usize::from(pending.shard.0)].truth;
             let stream = truth.group(named.group).and_then(|g| g.named(named.basin, &named.stream));
             if stream.is_some_and(|(id, s)| pending.is_about(id) && s.tail.seq_num > *from) {
-                return broken(Rule::Heals, format!("follower {token} of `{}` from {from} sleeps", named.stream));
+                return broken(Rule::Heals, format!("follower {token} of `{}` at {from} was never woken", named.stream));
             }
         }
         for node in 0..self.nodes.len() {
@@ -68,7 +69,7 @@ impl World {
             self.give(node, ShardId(u16::try_from(at).expect("few shards")), Event::Drain);
         }
         self.run_until(self.now_us + 1_000)?;
-        // Expiry goes on while it drains; rest is a moment at which nothing is under way.
+        // Expiry continues during the drain, so wait for an instant at which nothing is in flight.
         let last_us = self.now_us + 30_000_000;
         let is_idle = |seat: &crate::node::Seat| seat.shard.as_ref().is_some_and(engine::shard::Shard::is_idle);
         while self.now_us < last_us && !self.nodes[node].seats.iter().all(is_idle) {
@@ -78,7 +79,7 @@ impl World {
         let now = self.nodes[node].now(now_us);
         for seat in &mut self.nodes[node].seats {
             if seat.shard.as_ref().is_none_or(|shard| !shard.is_idle()) {
-                return broken(Rule::Heals, "a node that drains does not come to rest");
+                return broken(Rule::Heals, "a draining node never became idle");
             }
             seat.shard = None;
             let scratch = Scratch::recover(seat.config.clone(), &seat.disk, now);
@@ -89,14 +90,14 @@ impl World {
             if !seat.truth.goes_on_at(scratch.recovered.end)
                 || scratch.streams_count() != seat.truth.streams().count() as u64
             {
-                return broken(Rule::ComesBack, "what is on the disk at the end is not all of it");
+                return broken(Rule::ComesBack, "the disk is incomplete after the final shutdown");
             }
             if scratch.recovered.replayed_bytes > REPLAYED_BYTES_MAX {
                 let bytes = scratch.recovered.replayed_bytes;
-                return broken(Rule::Heals, format!("{bytes} bytes are to be replayed after a clean stop"));
+                return broken(Rule::Heals, format!("{bytes} bytes need replay after a clean shutdown"));
             }
             if check_reads(&seat.truth, &mut scratch, &seat.disk, |_| true)? {
-                return broken(Rule::ReadContents, "at the end something is damaged");
+                return broken(Rule::ReadContents, "a read reported corruption after the final shutdown");
             }
             self.trace.absorb(seat.disk.checkpoint(CheckpointCopy::First).unwrap_or(&[]));
             if seat.config.has_tier && check_restore(seat, now)? {
@@ -128,11 +129,11 @@ impl World {
     }
 }
 
-/// Log that a clean stop may leave to be replayed: with less than 1 MiB it makes no checkpoint, and during one there may be
-/// some expiry.
+/// Maximum log size to replay after a clean shutdown. No checkpoint is written for less than 1 MiB, and expiry may add
+/// more during a checkpoint.
 const REPLAYED_BYTES_MAX: u64 = (1 << 20) + (256 << 10);
 
-/// What may be in the way of a shard.
+/// Describes a shard's resource state, for liveness violations.
 pub(super) fn state_of(seat: &crate::node::Seat) -> String {
     let stats = seat.shard.as_ref().map(engine::shard::Shard::stats).unwrap_or_default();
     let batches: usize = seat.truth.streams().map(|(_, _, s)| s.batches.len()).sum();

@@ -1,4 +1,4 @@
-//! Every answer is held against the truth at the moment it leaves the shard.
+//! Reply checks: every reply is compared with the oracle at the instant it leaves the shard.
 
 use engine::event::{Provision, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo};
 use model::config::MeteredClass;
@@ -14,7 +14,7 @@ use crate::truth::StreamTruth;
 use crate::violation::{Rule, Violation, broken};
 
 impl World {
-    /// Notes what is true now, before the request is on its way.
+    /// Registers a request and records the current state of its stream, before the request is sent.
     pub(super) fn register(&mut self, token: u64, mut pending: Pending) {
         let now_us = self.now_us;
         let now = self.nodes[0].now(now_us);
@@ -40,9 +40,9 @@ impl World {
         self.pending.insert(token, pending);
     }
 
-    /// What a request asked of existence can no longer come to be.
+    /// Records that the request can no longer create or delete its stream.
     pub(super) fn unregister(&mut self, pending: &Pending) {
-        // A session is open before the stream that it made is durable.
+        // A session can be open before the stream that it created is durable.
         if pending.asked == Asked::OpenSession {
             return;
         }
@@ -54,7 +54,7 @@ impl World {
     }
 
     pub(super) fn follow_cancelled(&mut self, node: usize, shard: ShardId, token: u64) -> Result<(), Violation> {
-        // An answer in this very burst was given before the cancellation was heard.
+        // A reply in this same burst was sent before the shard saw the cancellation.
         let seat = &mut self.nodes[node].seats[usize::from(shard.0)];
         let effects: Vec<_> = seat.effects.drain().collect();
         for effect in effects {
@@ -74,12 +74,12 @@ impl World {
         let Some(pending) = self.pending.remove(&token) else {
             return broken(
                 Rule::Answered,
-                format!("request {token} is answered and nobody waits: {}", name_of(&reply)),
+                format!("request {token} is not pending but got the reply `{}`", name_of(&reply)),
             );
         };
         self.note(node, shard, name_of(&reply), numbers_of(token, &reply));
         self.judge(node, token, &pending, &reply).map_err(|violation| {
-            let what = format!("{} (request {token} of {} us: {:?})", violation.what, pending.sent_us, pending.asked);
+            let what = format!("{} (request {token} sent at {} us: {:?})", violation.what, pending.sent_us, pending.asked);
             Violation { what, ..violation }
         })?;
         self.record_reply(token, &reply);
@@ -135,7 +135,7 @@ impl World {
             (Asked::Reconfigure | Asked::GetConfig, Reply::StreamConfig(config)) => {
                 let (group, named) = self.named(node, pending);
                 let Some((id, stream)) = group.named(named.basin, &named.stream) else { return Ok(()) };
-                // An answer may have waited for the tier until its stream was gone, and another one had its name.
+                // A reply may have waited for the tier until its stream was deleted and the name reused.
                 let is_other = pending.before.is_some_and(|before| before.id != id);
                 if is_other && self.nodes[node].seats[usize::from(pending.shard.0)].config.has_tier {
                     return Ok(());
@@ -151,7 +151,7 @@ impl World {
                 let (group, named) = self.named(node, pending);
                 match group.named(named.basin, &named.stream) {
                     Some((id, stream)) if stream.deleted_ms.is_none() && pending.before.is_some_and(|b| b.id == id) => {
-                        broken(Rule::AckedIsDurable, format!("stream `{}` is said to be deleted", named.stream))
+                        broken(Rule::AckedIsDurable, format!("the deletion of stream `{}` was acknowledged but is not durable", named.stream))
                     }
                     _ => Ok(()),
                 }
@@ -166,39 +166,39 @@ impl World {
                 {
                     Ok(())
                 } else {
-                    broken(Rule::AckedIsDurable, format!("basin `{name}` is said to be there"))
+                    broken(Rule::AckedIsDurable, format!("basin `{name}` was acknowledged but is not durable"))
                 }
             }
             (Asked::DeleteBasin(name), Reply::Done) => {
                 if self.nodes[node].seats[0].truth.basins.get(name).is_none_or(|b| b.info.deleted_at_ms.is_some()) {
                     Ok(())
                 } else {
-                    broken(Rule::AckedIsDurable, format!("basin `{name}` is said to be deleted"))
+                    broken(Rule::AckedIsDurable, format!("the deletion of basin `{name}` was acknowledged but is not durable"))
                 }
             }
             (Asked::IssueToken(secret, issuer), Reply::Done) => {
                 let tokens = &self.nodes[node].seats[0].truth.basins.tokens;
                 if issuer.is_some_and(|issuer| !tokens.was_in_force(&issuer, pending.sent_us)) {
-                    return broken(Rule::Tokens, "a token is issued with one that was revoked before");
+                    return broken(Rule::Tokens, "a token was issued by an already revoked token");
                 }
                 if tokens.was_issued(secret) {
                     Ok(())
                 } else {
-                    broken(Rule::AckedIsDurable, "a token is said to be issued")
+                    broken(Rule::AckedIsDurable, "a token was acknowledged but is not durable")
                 }
             }
             (Asked::RevokeToken(id), Reply::Done) => {
                 if self.nodes[node].seats[0].truth.basins.tokens.was_absent(id, pending.sent_us) {
                     Ok(())
                 } else {
-                    broken(Rule::AckedIsDurable, format!("token `{id}` is said to be revoked"))
+                    broken(Rule::AckedIsDurable, format!("the revocation of token `{id}` was acknowledged but is not durable"))
                 }
             }
-            (asked, reply) => broken(Rule::Answered, format!("{asked:?} is answered with {}", name_of(reply))),
+            (asked, reply) => broken(Rule::Answered, format!("unexpected reply to {asked:?}: {}", name_of(reply))),
         }
     }
 
-    /// A stream that was durably deleted before it was asked for shows nothing any more.
+    /// Checks that a stream that was durably deleted before the request was sent serves nothing.
     fn judge_life(&self, node: usize, pending: &Pending, reply: &Reply) -> Result<(), Violation> {
         let shows = matches!(
             reply,
@@ -214,14 +214,14 @@ impl World {
         let (group, named) = self.named(node, pending);
         match group.named(named.basin, &named.stream) {
             Some((id, _)) if id == before.id => {
-                broken(Rule::Existence, format!("stream `{}` is deleted and answers", named.stream))
+                broken(Rule::Existence, format!("stream `{}` is deleted but served a request", named.stream))
             }
             Some(_) | None => Ok(()),
         }
     }
 
     pub(super) fn named<'a>(&'a self, node: usize, pending: &'a Pending) -> (&'a crate::truth::GroupTruth, &'a Named) {
-        let named = pending.named.as_ref().expect("requests on streams name one");
+        let named = pending.named.as_ref().expect("a stream request has a target");
         let truth = &self.nodes[node].seats[usize::from(pending.shard.0)].truth;
         (truth.group(named.group).expect("requests go to the shard of their group"), named)
     }
@@ -234,12 +234,12 @@ impl World {
         appended: &engine::event::Appended,
     ) -> Result<(), Violation> {
         let Some(sent) = self.attempts.settle(token) else {
-            return broken(Rule::Answered, format!("append {token} is acknowledged and was settled before"));
+            return broken(Rule::Answered, format!("append {token} was acknowledged but is already settled"));
         };
         let is = (appended.stream, appended.start.seq_num);
         if sent.found != Some(is) {
             let what = format!(
-                "append {token} is acknowledged at {} of stream {}, and the disk has it {:?}",
+                "append {token} was acknowledged at {} of stream {}, but its position on disk is {:?}",
                 is.1, is.0.0, sent.found
             );
             return broken(Rule::AckedIsDurable, what);
@@ -265,14 +265,14 @@ impl World {
         }
         let seat = &mut self.nodes[node].seats[usize::from(pending.shard.0)];
         if seat.config.has_tier && appended.class != MeteredClass::Native {
-            let group = pending.named.as_ref().expect("requests on streams name one").group;
+            let group = pending.named.as_ref().expect("a stream request has a target").group;
             let promised = seat.promised.entry((group, appended.stream)).or_default();
             *promised = (*promised).max(end);
         }
         self.judge_tail(node, pending, Some(appended.stream), appended.tail)
     }
 
-    /// Whether a tail is one that the stream has durably, and not older than what was told before.
+    /// Checks that a reported tail is durable and not older than any tail reported before the request.
     pub(super) fn judge_tail(
         &mut self,
         node: usize,
@@ -280,7 +280,7 @@ impl World {
         stream: Option<StreamId>,
         tail: Position,
     ) -> Result<(), Violation> {
-        let named = pending.named.as_ref().expect("requests on streams name one");
+        let named = pending.named.as_ref().expect("a stream request has a target");
         let truth = &mut self.nodes[node].seats[usize::from(pending.shard.0)].truth;
         let group = truth.group_mut(named.group).expect("requests go to the shard of their group");
         let known = group.name(named.basin, &named.stream).cloned().unwrap_or_default();
@@ -288,16 +288,16 @@ impl World {
             Some(id) => vec![id],
             None => known.current.into_iter().chain(known.former.iter().rev().copied()).collect(),
         };
-        let mut why = format!("stream `{}` is not there", named.stream);
+        let mut why = format!("stream `{}` does not exist", named.stream);
         for id in candidates {
             let Some(stream) = group.stream_or_gone(id) else { continue };
             let floor = pending.before.filter(|b| b.id == id).map_or(0, |b| b.told_tail);
             if tail.seq_num < floor {
-                why = format!("stream `{}`: tail {} after {floor} was told", named.stream, tail.seq_num);
+                why = format!("stream `{}`: tail {} was reported after tail {floor}", named.stream, tail.seq_num);
             } else if tail.seq_num > stream.tail.seq_num {
-                why = format!("stream `{}`: tail {} ahead of {}", named.stream, tail.seq_num, stream.tail.seq_num);
+                why = format!("stream `{}`: tail {} is beyond the durable tail {}", named.stream, tail.seq_num, stream.tail.seq_num);
             } else if !is_position_of(stream, tail) {
-                why = format!("stream `{}`: {tail:?} is no end of a batch", named.stream);
+                why = format!("stream `{}`: {tail:?} is not at a batch boundary", named.stream);
             } else {
                 if let Some(stream) = group.stream_mut(id) {
                     stream.told_tail = stream.told_tail.max(tail.seq_num);
@@ -319,10 +319,10 @@ impl World {
         self.judge_tail(node, pending, Some(read.stream), read.tail)?;
         let (group, named) = self.named(node, pending);
         let Some(stream) = group.stream_or_gone(read.stream) else {
-            return broken(Rule::Existence, format!("a read of stream {}, which is not there", read.stream.0));
+            return broken(Rule::Existence, format!("a read returned stream {}, which does not exist", read.stream.0));
         };
         if stream.cipher != read.cipher {
-            let what = format!("stream `{}` of {:?} is read with {:?}", named.stream, stream.cipher, read.cipher);
+            let what = format!("stream `{}` has cipher {:?} but was read with {:?}", named.stream, stream.cipher, read.cipher);
             return broken(Rule::Sealed, what);
         }
         let mut next = None;
@@ -334,7 +334,7 @@ impl World {
                 let Ok(record) = record else {
                     return broken(
                         Rule::ReadContents,
-                        format!("stream `{}`: a record that cannot be read", named.stream),
+                        format!("stream `{}`: cannot decode a record", named.stream),
                     );
                 };
                 let seq_num = record.position.seq_num;
@@ -354,11 +354,11 @@ impl World {
                 metered += record.metered_bytes;
             }
             if in_batch != batch.records_count || batch.last.seq_num + 1 != next.unwrap_or(0) {
-                return broken(Rule::ReadContents, format!("stream `{}`: a batch that miscounts itself", named.stream));
+                return broken(Rule::ReadContents, format!("stream `{}`: a batch's metadata does not match its records", named.stream));
             }
         }
         if next.is_some_and(|next| next != read.next_seq_num || next > stream.tail.seq_num) {
-            let what = format!("stream `{}`: up to {next:?}, going on at {}", named.stream, read.next_seq_num);
+            let what = format!("stream `{}`: the records end at {next:?}, and the next sequence number is {}", named.stream, read.next_seq_num);
             return broken(Rule::ReadCommitted, what);
         }
         let first = next.map(|next| next - count);
@@ -377,20 +377,21 @@ impl World {
         Ok(())
     }
 
-    /// Whoever comes after a trim sees it.
+    /// Checks that a read sent after a trim does not return trimmed records.
     fn judge_trimmed(&self, node: usize, pending: &Pending, read: &ReadReply) -> Result<(), Violation> {
         let (_, named) = self.named(node, pending);
         let trim_point = pending.before.filter(|b| b.id == read.stream).map_or(0, |b| b.trim_point);
         match first_of(read).filter(|first| *first < trim_point) {
             Some(first) => {
-                let what = format!("stream `{}`: {first} is read, all below {trim_point} was trimmed", named.stream);
+                let what = format!("stream `{}`: record {first} was read although the trim point was {trim_point}", named.stream);
                 broken(Rule::ReadContents, what)
             }
             None => Ok(()),
         }
     }
 
-    /// Whoever had got to a number before a trim gets what was appended before it, for a while; then sees the trim.
+    /// Checks the trim grace period: a follower that was already at a position keeps receiving the records from there
+    /// for a while, and sees the trim afterwards.
     fn judge_follow(
         &self,
         node: usize,
@@ -402,7 +403,7 @@ impl World {
         let (Some(stream), Some(first)) = (group.stream_or_gone(read.stream), first_of(read)) else { return Ok(()) };
         let trimmed_us = |seq_num: u64| stream.trimmed_us(seq_num).filter(|_| seq_num < stream.trim_point);
         if let Some(at_us) = trimmed_us(first).filter(|at_us| at_us + TRIM_GRACE_US_MAX < self.now_us) {
-            let what = format!("stream `{}`: {first} is read, it was trimmed at {at_us} us", named.stream);
+            let what = format!("stream `{}`: record {first} was read although it was trimmed at {at_us} us", named.stream);
             return broken(Rule::ReadContents, what);
         }
         let Some(at_us) = trimmed_us(from).filter(|_| first > from && stream.expired_to <= from) else { return Ok(()) };
@@ -410,7 +411,7 @@ impl World {
         let machine = self.nodes[node].seats[usize::from(pending.shard.0)].shard.as_ref();
         let had_room = machine.is_some_and(|machine| machine.stats().trims_hastened_total == 0);
         if was_there && had_room && self.now_us < at_us + TRIM_GRACE_US_MIN {
-            let what = format!("stream `{}`: a trim took {from} to {first} from one who was there", named.stream);
+            let what = format!("stream `{}`: an active follower lost records {from} to {first} to a trim", named.stream);
             return broken(Rule::ReadContents, what);
         }
         Ok(())
@@ -423,7 +424,7 @@ impl World {
         if is_there {
             Ok(())
         } else {
-            broken(Rule::AckedIsDurable, format!("stream `{}` is said to be there: {provision:?}", named.stream))
+            broken(Rule::AckedIsDurable, format!("stream `{}` was acknowledged ({provision:?}) but is not durable", named.stream))
         }
     }
 
@@ -435,33 +436,33 @@ impl World {
         streams: &[engine::event::StreamInfo],
     ) -> Result<(), Violation> {
         if !streams.is_sorted_by(|a, b| a.name < b.name) {
-            return broken(Rule::Existence, "a listing out of order");
+            return broken(Rule::Existence, "a listing is not sorted");
         }
         let truth = &self.nodes[node].seats[usize::from(shard.0)].truth;
         let is_there = |info: &engine::event::StreamInfo| {
             truth.groups().any(|g| g.named(basin, &info.name).is_some() || g.was_deleting(basin, &info.name, 0))
         };
         match streams.iter().find(|info| !is_there(info)) {
-            Some(info) => broken(Rule::Existence, format!("stream `{}` is listed and is not there", info.name)),
+            Some(info) => broken(Rule::Existence, format!("stream `{}` is listed but does not exist", info.name)),
             None => Ok(()),
         }
     }
 }
 
-/// The first record of an answer.
+/// Returns the sequence number of the first record in a reply.
 fn first_of(read: &ReadReply) -> Option<u64> {
     let last = read.batches.last()?.last.seq_num;
     Some(last + 1 - read.batches.iter().map(|batch| batch.records_count).sum::<u64>())
 }
 
-/// Whether it is the end of a batch: number and timestamp.
+/// Returns true if `tail` matches the end of a batch in both sequence number and timestamp.
 fn is_position_of(stream: &StreamTruth, tail: Position) -> bool {
     if tail == stream.tail {
         return true;
     }
     match tail.seq_num.checked_sub(1).and_then(|last| stream.batch_of(last)) {
         Some(batch) => batch.end() == tail.seq_num && batch.timestamps.last() == Some(&tail.timestamp),
-        // Trimmed since, or the beginning.
+        // The batch has since been trimmed, or this is the start of the stream.
         None => tail.seq_num <= stream.trim_point || tail == Position::ZERO,
     }
 }
@@ -476,7 +477,7 @@ fn check_record(
         return broken(Rule::ReadCommitted, format!("stream `{}`: {seq_num} is not durable", stream.name));
     }
     let Some(batch) = stream.batch_of_late(seq_num) else {
-        // Trimmed between the read and its answer.
+        // The record was trimmed between the read and its reply.
         return Ok(());
     };
     let place = usize::try_from(seq_num - batch.first).expect("a batch is small");
@@ -488,20 +489,21 @@ fn check_record(
     if is_same && batch.timestamps[place] == position.timestamp {
         return Ok(());
     }
-    broken(Rule::ReadContents, format!("stream `{}`: {seq_num} is not what was appended there", stream.name))
+    broken(Rule::ReadContents, format!("stream `{}`: record {seq_num} differs from the appended record", stream.name))
 }
 
 fn check_limits(stream: &StreamName, limits: ReadLimits, (count, metered): (u64, u64)) -> Result<(), Violation> {
     if limits.count.is_some_and(|max| count > max) || limits.bytes.is_some_and(|max| metered > max && count > 1) {
         return broken(
             Rule::ReadContents,
-            format!("stream `{stream}`: {count} records of {metered} bytes for {limits:?}"),
+            format!("stream `{stream}`: {count} records of {metered} bytes exceed {limits:?}"),
         );
     }
     Ok(())
 }
 
-/// Whether a read begins where it was asked to. The tail it was judged by lies between what had been told and `tail`.
+/// Checks that a read starts at the requested position. The tail that the shard used lies between the previously
+/// reported tail and `tail`.
 fn check_start(
     stream: &StreamTruth,
     start: ReadStart,
@@ -528,7 +530,7 @@ fn check_start(
         stream.batch_of(seq).map(|b| (b.first, b.end(), b.timestamps[usize::try_from(seq - b.first).unwrap_or(0)]))
     };
     let what = format!(
-        "stream `{}` of {trim}..{}: a read from {start:?} begins at {first} of {:?} behind {:?}",
+        "stream `{}` with records {trim}..{}: a read from {start:?} starts at {first}, in batch {:?} after {:?}",
         stream.name,
         stream.tail.seq_num,
         at(first),
@@ -578,8 +580,8 @@ fn numbers_of(token: u64, reply: &Reply) -> [u64; 3] {
     }
 }
 
-/// Far below and above the grace in which a trim takes nothing from those who are there.
+/// Lower and upper bounds, with wide margins, on the grace period in which a trim does not affect active readers.
 const TRIM_GRACE_US_MIN: u64 = 5_000_000;
 const TRIM_GRACE_US_MAX: u64 = 30_000_000;
-/// Longer than a request is on its way.
+/// Upper bound on the network delay of a request.
 const ON_ITS_WAY_US: u64 = 100_000;

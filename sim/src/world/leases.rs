@@ -1,7 +1,7 @@
-//! Clients that want to be the only one that appends, and what must hold of the answers.
+//! Lease clients of the single-node simulation, and the checks of their replies.
 //!
-//! Whose a lease is, and for how long, follows from the log (`truth/lease.rs`). An answer is given from state that is durable
-//! when it leaves, so each must have been true at some time between the request and now.
+//! The oracle derives the holder and duration of each lease from the log. A reply is based on state that is durable
+//! when the reply is sent, so it must have been true at some time between the request and the reply.
 
 use engine::event::{LeaseInfo, LeaseRequest, Op, Reply, Target};
 use model::lease::{LeaseDuration, LeaseHolder};
@@ -15,7 +15,7 @@ use crate::payload::{BODY_BYTES_MIN, Part};
 use crate::truth::Holding;
 use crate::violation::{Rule, Violation, broken};
 
-/// A lease as its client has been told of it.
+/// A lease as reported to its holder.
 #[derive(Debug, Clone)]
 pub(super) struct Grant {
     place: Place,
@@ -23,12 +23,12 @@ pub(super) struct Grant {
     duration: LeaseDuration,
 }
 
-/// What a client knows of leases. It outlives the node: a token is not a connection.
+/// A client's knowledge of its leases. It survives node crashes, because a token is not tied to a connection.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
-    /// What it thinks it holds.
+    /// The lease that the client believes it holds.
     now: Option<Grant>,
-    /// What it held before.
+    /// The previous lease.
     former: Option<Grant>,
 }
 
@@ -39,7 +39,7 @@ impl Grants {
         }
     }
 
-    /// What an answer says of what it holds.
+    /// Updates the client's leases from a reply.
     pub(super) fn hear(&mut self, place: Place, asked: &Asked, reply: &Reply) {
         match (asked, reply) {
             (Asked::Lease(LeaseAsk::Acquire { token, duration, .. }), Reply::Lease(Some(_))) => {
@@ -67,7 +67,7 @@ impl Grants {
 }
 
 impl World {
-    /// The next thing that a client does who wants leases; returns when it goes on.
+    /// Performs a lease client's next action, and returns the delay before the following one.
     pub(super) fn act_holder(&mut self, client: usize) -> u64 {
         let think_us = self.think_us();
         if !self.clients[client].waiting.is_empty() {
@@ -98,12 +98,12 @@ impl World {
             65..71 => self.ask_lease(client, place, target, LeaseAsk::Release { token }),
             71..77 => self.ask_lease(client, place, target, LeaseAsk::Inspect),
             77..81 => self.acquire(client, place, target),
-            // The same token again changes nothing.
+            // Setting the same token again must not end the lease.
             81..86 => {
                 let parts = [Part::Data(BODY_BYTES_MIN, None), Part::Fence(&token)];
                 self.append_as(client, place, target, &parts, &token);
             }
-            // Falls silent: comes back a moment before its time is over, or after.
+            // Go idle until just before or just after the lease expires.
             _ => {
                 let us = u64::from(grant.duration.as_ms()) * 1000;
                 return Some((us + self.rng.below(400_000)).saturating_sub(200_000));
@@ -128,12 +128,12 @@ impl World {
         }
     }
 
-    /// Wants the lease of a stream, or meddles with it.
+    /// Tries to acquire a stream's lease, or to interfere with it.
     pub(super) fn act_on_lease(&mut self, client: usize, place: Place, target: Target) {
         let token = self.known[self.known_at(place)].token.clone();
         match self.rng.below(10) {
             0 => self.ask_lease(client, place, target, LeaseAsk::Inspect),
-            // With whatever token is in force, a holder's or not.
+            // Use the current token, whether or not it belongs to a lease.
             1 => {
                 let duration = Some(self.duration());
                 self.ask_lease(client, place, target, LeaseAsk::Renew { token, duration });
@@ -143,7 +143,8 @@ impl World {
         }
     }
 
-    /// Wants the leases that many want, or ends them, all at a time. Whoever held one renews it while the fence is on its way.
+    /// Acquires or fences all contended leases at once. The holder of a fenced lease renews it while the fence is in
+    /// flight.
     pub(super) fn upset_leases(&mut self, client: usize, basin: usize) {
         for stream in 0..self.streams.len().min(CONTESTED_MAX) {
             let place = Place { basin, stream };
@@ -215,13 +216,13 @@ impl World {
         self.ask(client, Op::Lease { target, request }, Some(place), Asked::Lease(ask));
     }
 
-    /// A request about a lease was refused: nothing of it may be in the log.
+    /// Checks that a rejected lease request left nothing in the log.
     pub(super) fn refuse_lease(&mut self, token: u64) -> Result<(), Violation> {
         let fence = self.attempts.refuse(token).and_then(|sent| sent.found);
         let put = self.attempts.leases.refuse(token);
         match (fence, put) {
             (None, None) => Ok(()),
-            found => broken(Rule::Leases, format!("request {token} is refused and in the log: {found:?}")),
+            found => broken(Rule::Leases, format!("request {token} was rejected but is in the log: {found:?}")),
         }
     }
 
@@ -232,7 +233,7 @@ impl World {
         pending: &Pending,
         reply: &Reply,
     ) -> Result<(), Violation> {
-        let Asked::Lease(ask) = &pending.asked else { unreachable!("only these come here") };
+        let Asked::Lease(ask) = &pending.asked else { unreachable!("only lease requests are checked here") };
         match (ask, reply) {
             (LeaseAsk::Inspect, Reply::Lease(lease)) => {
                 self.refuse_lease(token)?;
@@ -254,7 +255,7 @@ impl World {
             (LeaseAsk::Acquire { .. }, Reply::Lease(Some(lease))) => {
                 let fence = self.attempts.settle(token).and_then(|sent| sent.found);
                 if fence.is_none() {
-                    return broken(Rule::AckedIsDurable, "a lease is given and its fence is not in the log");
+                    return broken(Rule::AckedIsDurable, "a lease was granted but its fence is not in the log");
                 }
                 self.judge_given(token, lease)
             }
@@ -266,14 +267,14 @@ impl World {
                 self.attempts.leases.settle(token);
                 match self.attempts.settle(token).and_then(|sent| sent.found) {
                     Some(_) => Ok(()),
-                    None => broken(Rule::AckedIsDurable, "a lease is given back and its fence is not in the log"),
+                    None => broken(Rule::AckedIsDurable, "a lease was released but its fence is not in the log"),
                 }
             }
-            (ask, reply) => broken(Rule::Answered, format!("{ask:?} is answered with {reply:?}")),
+            (ask, reply) => broken(Rule::Answered, format!("unexpected reply to {ask:?}: {reply:?}")),
         }
     }
 
-    /// What is acknowledged is in the log, just so, and all of its time is still ahead.
+    /// Checks that an acknowledged lease matches the log and has its full duration left.
     fn judge_given(&mut self, token: u64, lease: &LeaseInfo) -> Result<(), Violation> {
         let put = self.attempts.leases.settle(token).and_then(|sent| sent.put);
         let is = put.as_ref().map(|(held, generation)| LeaseInfo {
@@ -284,12 +285,12 @@ impl World {
         });
         match is {
             Some(is) if is == *lease => Ok(()),
-            None => broken(Rule::AckedIsDurable, format!("{lease:?} is acknowledged and is not in the log")),
-            Some(is) => broken(Rule::Leases, format!("{lease:?} is acknowledged and the log has {is:?}")),
+            None => broken(Rule::AckedIsDurable, format!("{lease:?} was acknowledged but is not in the log")),
+            Some(is) => broken(Rule::Leases, format!("{lease:?} was acknowledged but the log has {is:?}")),
         }
     }
 
-    /// Somebody held it so while the request was under way.
+    /// Checks that the reported lease was held at some time during the request.
     fn judge_held(&mut self, node: usize, pending: &Pending, lease: &LeaseInfo) -> Result<(), Violation> {
         let (sent_us, now_us) = (pending.sent_mono_us, self.mono_us(node));
         let life = self.nodes[node].seats[usize::from(pending.shard.0)].truth.life();
@@ -305,10 +306,10 @@ impl World {
         if self.was_lease(node, pending, is_so) {
             return Ok(());
         }
-        broken(Rule::Leases, format!("nobody held it so from {sent_us} us to {now_us} us: {lease:?}"))
+        broken(Rule::Leases, format!("the reported lease was never held between {sent_us} us and {now_us} us: {lease:?}"))
     }
 
-    /// While the request was under way nobody held it, or not with this token.
+    /// Checks that, at some time during the request, the lease was free or had a different token.
     fn judge_lost(&mut self, node: usize, pending: &Pending, token: Option<&str>) -> Result<(), Violation> {
         let (sent_us, now_us) = (pending.sent_mono_us, self.mono_us(node));
         let life = self.nodes[node].seats[usize::from(pending.shard.0)].truth.life();
@@ -320,7 +321,7 @@ impl World {
         if self.was_lease(node, pending, is_so) {
             return Ok(());
         }
-        broken(Rule::Leases, format!("it was held all the time from {sent_us} us to {now_us} us"))
+        broken(Rule::Leases, format!("the lease was reported lost but was held from {sent_us} us to {now_us} us"))
     }
 
     fn was_lease(&self, node: usize, pending: &Pending, is_so: impl Fn(&Option<Holding>) -> bool) -> bool {
@@ -339,12 +340,12 @@ impl World {
     }
 }
 
-/// Whether a token came with a lease.
+/// Returns true if the fencing token belongs to a lease.
 pub(super) fn is_of_a_lease(token: &str) -> bool {
     token.starts_with(LEASE_TOKEN)
 }
 
-/// What tokens of leases begin with, and no other does.
+/// Prefix that only the fencing tokens of leases have.
 const LEASE_TOKEN: &str = "worker's ";
-/// Streams of a basin that such clients want, so that they meet.
+/// Number of streams per basin that lease clients use. It is small so that they contend.
 const CONTESTED_MAX: usize = 2;

@@ -1,4 +1,4 @@
-//! Faults that come by the clock, and work of a disk that fails.
+//! Fault injection: timed faults, and failures of disk and tier jobs.
 
 use bytes::Bytes;
 use engine::event::{Event, ReadFailure, TableJob, TierDone, TierJob};
@@ -16,7 +16,7 @@ use crate::violation::Violation;
 use crate::zones::Weather;
 
 impl World {
-    /// A fault happens, and the next one of its kind is on its way.
+    /// Injects a fault, and schedules the next one of its kind if it repeats.
     pub(super) fn mishap(&mut self, node: usize, fault: Fault, repeat: Repeat) -> Result<(), Violation> {
         if self.faults_stopped {
             return Ok(());
@@ -34,7 +34,7 @@ impl World {
         match fault {
             Fault::Kill => return self.die(node, Some(fault)),
             Fault::KillMidway => self.nodes[node].dies_after = Some(u32::try_from(self.rng.below(12)).expect("small")),
-            // What came during a pause keeps its order when the pause ends, so it is not prolonged.
+            // Never extend a pause, so that the delayed events keep their order when it ends.
             Fault::Pause if self.nodes[node].paused_until_us > self.now_us => {}
             Fault::Pause => {
                 self.cover(node, fault);
@@ -48,7 +48,8 @@ impl World {
                 self.cover(node, fault);
                 let ms = self.rng.pick(&[10_i64, 1_000, 30_000, 120_000]);
                 let clock = &mut self.nodes[node].clock;
-                // Never far before the beginning of the run: a clock that runs backwards for ever keeps nothing in order.
+                // Limit the total backward offset, because a clock that keeps running backwards makes ordering
+                // meaningless.
                 let back = fault == Fault::WallBack && clock.wall_offset_ms() > -3_600_000;
                 clock.jump(if back { -ms } else { ms });
                 self.nodes[node].jumped_us = Some(self.now_us);
@@ -77,7 +78,7 @@ impl World {
             | Fault::DamageSegment
             | Fault::DamageCheckpoint
             | Fault::DamageNoCheckpoint
-            | Fault::OtherShards => unreachable!("these go with a crash"),
+            | Fault::OtherShards => unreachable!("these faults accompany a crash"),
         }
         self.note(node, ShardId(u16::try_from(at).expect("few shards")), fault.name(), [0; 3]);
         Ok(())
@@ -88,7 +89,7 @@ impl World {
         self.coverage.fault(fault, &phases);
     }
 
-    /// Some work under way fails, or the next that is asked for.
+    /// Makes a suitable in-flight job fail, or else the next one submitted.
     fn doom(&mut self, node: usize, at: usize, fault: Fault) {
         let seat = &mut self.nodes[node].seats[at];
         let under_way = seat.disk.find_work(|work| fits(fault, work));
@@ -104,7 +105,7 @@ impl World {
         }
     }
 
-    /// The disk says that it could not, or gives something else than what was asked for.
+    /// Completes a job with an error or with wrong data.
     pub(super) fn disk_fails(
         &mut self,
         node: usize,
@@ -116,7 +117,7 @@ impl World {
         let phases = self.nodes[node].seats[at].phases();
         self.note(node, shard, "disk fails", [id.0, 0, 0]);
         if matches!(fault, Fault::WriteError | Fault::SyncError) {
-            // The process ends at once; the write stays where a crash leaves it.
+            // The process exits immediately, and the write is torn as in any crash.
             self.coverage.fault(fault, &phases);
             return self.die(node, None);
         }
@@ -150,14 +151,14 @@ impl World {
                 let seat = &mut self.nodes[node].seats[at];
                 seat.tables = TablesPhase::None;
                 if matches!(job, TableJob::List(_)) && self.rng.one_in(2) {
-                    // It has its name, and only the sync of that failed.
+                    // The rename succeeded, and only its sync failed.
                     let _ = seat.disk.make(job);
                 }
-                no_space.expect("it takes some")
+                no_space.expect("the job needs space")
             }
             Work::Tier(TierJob::Merge(merge)) => {
                 if self.rng.one_in(2) {
-                    // It is there, and nobody was told.
+                    // The object was stored, but the response was lost.
                     let _ = merge_in(&mut self.nodes[node].seats[at].disk.tier.chunks, &merge);
                 }
                 Event::Tier(TierDone::Merged(Err(SLOW_DOWN.into())))
@@ -180,9 +181,9 @@ impl World {
             }
             Work::Tier(TierJob::Probe) => unreachable!("a node without peers does not probe"),
             Work::Tier(TierJob::Know(..) | TierJob::Delete(..)) => {
-                unreachable!("that is no work")
+                unreachable!("chunk list updates and deletions are not submitted as jobs")
             }
-            Work::Prepare { .. } | Work::Checkpoint(_) => no_space.expect("it takes some"),
+            Work::Prepare { .. } | Work::Checkpoint(_) => no_space.expect("the job needs space"),
             Work::Write { .. } => unreachable!("a failed write ends the process"),
         };
         self.give(node, shard, event);
@@ -198,7 +199,7 @@ impl World {
         bytes.into()
     }
 
-    /// What lies somewhere else on the same disk.
+    /// Returns data from another location on the same disk.
     fn misdirected(&mut self, node: usize, at: usize, (segment, offset, len): (SegmentNo, usize, usize)) -> Bytes {
         let disk = &self.nodes[node].seats[at].disk;
         let segments = disk.segments();
@@ -209,11 +210,11 @@ impl World {
         Bytes::copy_from_slice(bytes.get(elsewhere..elsewhere + len).unwrap_or(&[]))
     }
 
-    /// A bit of a segment flips for a while. The atlas: it is put right before anything depends on it for good.
+    /// Flips a bit in a segment temporarily. The flip is reverted before the data could be lost permanently.
     fn rot(&mut self, node: usize, at: usize) {
         let seat = &mut self.nodes[node].seats[at];
         let segments = seat.disk.segments();
-        // Behind the first block: a header is only looked at by recovery, see `damage`.
+        // Choose only among frames. Segment headers are read only by recovery, which the corruption tests cover.
         let places: Vec<_> =
             seat.truth.streams().flat_map(|(_, _, s)| s.batches.iter().map(|b| (b.lsn, b.frame_bytes))).collect();
         if segments.is_empty() || places.is_empty() {
@@ -237,5 +238,5 @@ impl World {
     }
 }
 
-/// How long after a disturbed read its failure may still be on its way to the client.
+/// Upper bound on the time from a read fault until its error reaches the client.
 const SETTLE_US: u64 = 30_000_000;

@@ -1,5 +1,5 @@
-//! What is due must come: expiry, deletion of the empty, purges, the end of a dropped basin's streams, and the word to
-//! readers of a stream that goes.
+//! Liveness checks: expiry, delete-on-empty, purges, removal of a dropped basin's streams, and notification of a
+//! deleted stream's readers must all eventually happen.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::truth::{StreamTruth, seconds};
 use crate::violation::{Rule, Violation, broken};
 
 impl World {
-    /// Nothing is left that was due long ago. Asked at the end, after a time without faults.
+    /// Checks that no background action is long overdue. Call this at the end of a run, after a period without faults.
     pub(super) fn check_overdue(&mut self, node: usize) -> Result<(), Violation> {
         let now_us = self.now_us;
         let now_s = u64::from(seconds(self.nodes[node].now(now_us).wall_ms));
@@ -27,14 +27,15 @@ impl World {
                 continue;
             }
             if let Some((what, since_s)) = due(stream).filter(|(_, at_s)| at_s.saturating_add(GRACE_S) < now_s) {
-                let what = format!("stream `{}` was due to {what} at {since_s} s and is not at {now_s} s", stream.name);
+                let what = format!("stream `{}` was due to {what} at {since_s} s but is still pending at {now_s} s", stream.name);
                 return broken(Rule::Heals, what);
             }
         }
         Ok(())
     }
 
-    /// A shard says that its log is full: not for long, once faults have stopped, if so much of it holds nothing.
+    /// Checks that a shard does not report a full log for long while much of the log is free. The limit is stricter
+    /// once faults have stopped.
     pub(super) fn check_full(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let now_us = self.now_us;
         let seat = &mut self.nodes[node].seats[usize::from(shard.0)];
@@ -47,7 +48,7 @@ impl World {
             .flat_map(|b| b.places())
             .map(|lsn| geometry.segment(lsn))
             .collect();
-        // What was moved elsewhere may be gone from where it was.
+        // The original segment of a moved frame may already be gone.
         used.retain(|segment| seat.disk.has(*segment));
         used.insert(last);
         let free_count = seat.config.segments_max.saturating_sub(used.len() as u64);
@@ -58,13 +59,13 @@ impl World {
         let room_us = if self.faults_stopped { ROOM_US } else { 3 * ROOM_US };
         seat.promises.roomy_us = Some(since_us);
         if since_us + room_us < now_us {
-            let what = format!("the log is full, and {free_count} segments of it hold nothing; {}", state_of(seat));
+            let what = format!("the log is reported full although {free_count} segments are free; {}", state_of(seat));
             return broken(Rule::Heals, what);
         }
         Ok(())
     }
 
-    /// A reader that waits at the end of a stream hears when the stream goes.
+    /// Checks that a reader waiting at the tail is notified when its stream is deleted.
     pub(super) fn check_closed(&self, node: usize, shard: ShardId, token: u64) -> Result<(), Violation> {
         let seat = &self.nodes[node].seats[usize::from(shard.0)];
         let Some(pending) = self.pending.get(&token) else { return Ok(()) };
@@ -74,15 +75,15 @@ impl World {
             return Ok(());
         };
         let is_gone = group.stream(id).is_none_or(|stream| stream.deleted_ms.is_some());
-        // With something to fetch, its answer may still be under way.
+        // If there are records to fetch, the reply may still be in flight.
         if is_gone && seat.unheard == 0 && stream.tail.seq_num <= *from {
-            return broken(Rule::Heals, format!("follower {token} waits on `{}`, which is gone", named.stream));
+            return broken(Rule::Heals, format!("follower {token} still waits on the deleted stream `{}`", named.stream));
         }
         Ok(())
     }
 }
 
-/// What is to be done about a stream without being asked, and from when on, on the wall clock, in seconds.
+/// Returns the next background action for a stream, and its due time in wall clock seconds.
 fn due(stream: &StreamTruth) -> Option<(&'static str, u64)> {
     let config = stream.config.now();
     let written_s = u64::from(stream.written_s);
@@ -90,17 +91,17 @@ fn due(stream: &StreamTruth) -> Option<(&'static str, u64)> {
         return Some(("be purged", u64::from(seconds(deleted_ms))));
     }
     if stream.trim_point < stream.tail.seq_num {
-        // Records expire with the youngest that lies close to them.
+        // Records expire together with the newest record stored near them.
         return config.retention_age_secs.map(|age| ("expire", written_s.saturating_add(age)));
     }
-    // It may have been emptied by expiry a moment ago.
+    // Expiry may have emptied the stream only just now.
     let (min_age, max_age) = (config.delete_on_empty_min_age_secs, config.retention_age_secs.unwrap_or(0));
     (min_age > 0).then_some(("be deleted", written_s.saturating_add(min_age.max(max_age))))
 }
 
-/// A shard looks at its deadlines at least once a minute, and the clocks have been right for longer than that.
+/// A shard checks its deadlines at least once a minute, and the clocks have been correct for longer than that.
 const GRACE_S: u64 = 75;
-/// Room without which a shard refuses appends: what it keeps for trims and for extents under way.
+/// Space that a shard reserves for trims and in-flight extents. It rejects appends below this.
 const RESERVE_BYTES: u64 = 7 << 20;
-/// Room that is there for so long is to be used.
+/// Time within which a shard must start using free space.
 const ROOM_US: u64 = 15_000_000;

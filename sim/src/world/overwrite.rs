@@ -1,5 +1,8 @@
-//! Another leader's entry in the place of one that nobody ever knew to be committed, as a follower would find it at its start.
-//! A group of one voter never writes such a log. So it is put on the disk of a node that is down, tried out, and taken away.
+//! Recovery test for Raft log overwrites: a new leader's entry replaces one that was never known to be committed, as a
+//! follower would find it at startup.
+//!
+//! A single-voter group never writes such a log. The test therefore writes the entry to the disk of a stopped node,
+//! checks recovery, and removes it again.
 
 use engine::event::{Op, Reply};
 use engine::format::entry::{EntryPayload, encode_hard_state};
@@ -23,7 +26,7 @@ use crate::scratch::{Scratch, read_from};
 use crate::truth::{BatchTruth, GroupTruth, StreamTruth};
 use crate::violation::{Rule, Violation, broken};
 
-/// A batch that goes with its entry, behind another of its stream that stays.
+/// A batch that is overwritten with its entry, and that follows a surviving batch of its stream.
 struct Dead<'a> {
     id: StreamId,
     stream: &'a StreamTruth,
@@ -31,7 +34,8 @@ struct Dead<'a> {
 }
 
 impl World {
-    /// Tries it out with the last entry of a group, if that came to the disk in the crash and the shard never heard of it.
+    /// Overwrites the last entry of a group, if that entry reached the disk during the crash and the shard was never
+    /// notified.
     pub(super) fn overwrite(&mut self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let now_us = self.now_us;
         let now = self.nodes[node].now(now_us);
@@ -60,7 +64,7 @@ impl World {
         place.copy_from_slice(&extent);
         let judged = match Scratch::recover(seat.config.clone(), &seat.disk, now) {
             Ok(mut scratch) => judge(group, &dead, |op| scratch.ask(&seat.disk, op)),
-            Err(error) => broken(Rule::ComesBack, format!("another leader's entry is not taken up: {error}")),
+            Err(error) => broken(Rule::ComesBack, format!("recovery rejected a new leader's entry: {error}")),
         };
         seat.disk.bytes_mut(segment).expect("just written")[start..start + before.len()].copy_from_slice(&before);
         coverage.point(Point::Overwritten);
@@ -68,7 +72,7 @@ impl World {
     }
 }
 
-/// The first batch of a stream in the last entry of its group.
+/// Finds the first batch of some stream in the group's last entry.
 fn dead_of(group: &GroupTruth) -> Option<Dead<'_>> {
     let from = group.last_entry().lsn;
     group.streams().find_map(|(id, stream)| {
@@ -78,7 +82,8 @@ fn dead_of(group: &GroupTruth) -> Option<Dead<'_>> {
     })
 }
 
-/// An extent with one record in the place of the dead ones. What comes with it may say that it is committed already.
+/// Builds a new leader's extent, in which one record replaces the overwritten ones. Its hard state may already mark the
+/// entry as committed.
 fn other_leaders(group: &GroupTruth, dead: &Dead<'_>, end: LogEnd, is_committed: bool) -> bytes::Bytes {
     let mut open = OpenExtent::new(&BufferPool::new(EXTENT_BYTES_MIN, 1));
     let batch = payload::batch(OTHER, &[Part::Data(BODY_BYTES_MIN, None)], None);
@@ -107,7 +112,7 @@ fn other_leaders(group: &GroupTruth, dead: &Dead<'_>, end: LogEnd, is_committed:
     open.seal(ExtentHeader::at(end, Lsn(0), 0)).0
 }
 
-/// Nothing of the dead entry is there, and the other leader's record is.
+/// Checks that nothing of the overwritten entry is visible, and that the new leader's record is.
 fn judge(group: &GroupTruth, dead: &Dead<'_>, mut ask: impl FnMut(Op) -> Option<Reply>) -> Result<(), Violation> {
     let from = group.last_entry().lsn;
     for (id, stream) in group.streams() {
@@ -115,16 +120,16 @@ fn judge(group: &GroupTruth, dead: &Dead<'_>, mut ask: impl FnMut(Op) -> Option<
         let end_max = batch.first + u64::from(*id == dead.id);
         match ask(Op::CheckTail { target: target_of(group.id(), *id, stream), create: None }) {
             Some(Reply::Tail(tail)) if tail.seq_num <= end_max => {}
-            // It was created, or its deletion came before.
+            // The overwritten entry created the stream, or the stream was deleted earlier.
             Some(Reply::Failed(_)) if *id != dead.id => {}
             other => {
                 let what =
-                    format!("stream `{}` of which {end_max} records are committed ends at {other:?}", stream.name);
+                    format!("stream `{}` has {end_max} committed records but ends at {other:?}", stream.name);
                 return broken(Rule::ReadCommitted, what);
             }
         }
     }
-    // One read comes by what is dead, the other may begin behind it.
+    // The first read passes over the overwritten frames, and the second may start after them.
     for before in [1, 0] {
         let reply = ask(read_from(target_of(group.id(), dead.id, dead.stream), dead.batch.first - before));
         let mut is_there = before > 0;
@@ -138,12 +143,12 @@ fn judge(group: &GroupTruth, dead: &Dead<'_>, mut ask: impl FnMut(Op) -> Option<
         }
         if !is_there {
             let name = &dead.stream.name;
-            let what = format!("stream `{name}` from {} on is {reply:?}, not what took its place", dead.batch.first);
+            let what = format!("stream `{name}` from {} returned {reply:?} instead of the new leader's record", dead.batch.first);
             return broken(Rule::ReadCommitted, what);
         }
     }
     Ok(())
 }
 
-/// No client makes so many attempts.
+/// An attempt ID that no client reaches.
 const OTHER: payload::Attempt = u64::MAX;

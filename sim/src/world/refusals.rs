@@ -1,4 +1,5 @@
-//! Every refusal is held against the truth: what it says must be so, durably, and nothing of what was refused is in the log.
+//! Error checks: every error must be justified by durable state in the oracle, and a rejected request must leave
+//! nothing in the log.
 
 use model::{Failure, Rejected, StreamId, Unavailable};
 
@@ -18,7 +19,7 @@ impl World {
         failure: &Failure,
     ) -> Result<(), Violation> {
         if let Failure::Unavailable(unheard @ (Unavailable::Unheard | Unavailable::TierLate)) = failure {
-            // It is in the log: nobody says that it is not.
+            // The outcome is unknown, so the append may be in the log.
             self.attempts.settle(token);
             return self.judge_unavailable(pending, unheard);
         }
@@ -26,7 +27,7 @@ impl World {
             && let Some(sent) = self.attempts.refuse(token)
             && let Some((_, first)) = sent.found
         {
-            return broken(Rule::SentOnce, format!("append {token} is refused and in the log at {first}: {failure}"));
+            return broken(Rule::SentOnce, format!("append {token} was rejected but is in the log at {first}: {failure}"));
         }
         if matches!(pending.asked, Asked::Lease(_)) {
             self.refuse_lease(token)?;
@@ -34,14 +35,14 @@ impl World {
         match failure {
             Failure::Rejected(rejected) => self.judge_rejection(node, pending, rejected),
             Failure::Unavailable(unavailable) => self.judge_unavailable(pending, unavailable),
-            Failure::Elsewhere(elsewhere) => broken(Rule::Answered, format!("no class has a shard, yet {elsewhere:?}")),
+            Failure::Elsewhere(elsewhere) => broken(Rule::Answered, format!("got redirect {elsewhere:?} although there are no class shards")),
             Failure::Corrupt(what) => {
                 self.coverage.point(Point::DamageRead);
                 let seat = &self.nodes[node].seats[usize::from(pending.shard.0)];
                 if seat.disturbed_us.is_some_and(|at| at >= pending.sent_us) || !seat.rots.is_empty() {
                     Ok(())
                 } else {
-                    broken(Rule::ReadContents, format!("nothing was damaged: {what}"))
+                    broken(Rule::ReadContents, format!("corruption was reported but none was injected: {what}"))
                 }
             }
         }
@@ -84,7 +85,7 @@ impl World {
             | Unavailable::TierLate
             | Unavailable::NotLeading
             | Unavailable::Unheard => {
-                broken(Rule::Answered, format!("{:?} is answered with {unavailable:?}", pending.asked))
+                broken(Rule::Answered, format!("unexpected reply to {:?}: {unavailable:?}", pending.asked))
             }
         }
     }
@@ -98,7 +99,7 @@ impl World {
             Rejected::TokenNotFound(id) => basins.tokens.was_absent(id, since_us),
             Rejected::TokenExists(id) => {
                 self.coverage.point(Point::TokenTaken);
-                // Nobody knows how far back the wall clock went if it has jumped since.
+                // After a jump, the wall clock may have gone back by an unknown amount.
                 let has_jumped = self.nodes[node].jumped_us.is_some_and(|at| at >= since_us);
                 basins.tokens.was_taken(id, since_us, if has_jumped { 0 } else { pending.sent_wall_ms })
             }
@@ -108,7 +109,8 @@ impl World {
             }
             Rejected::TooManyTokens | Rejected::TooManyStreams | Rejected::LastAdministrator(_) => false,
             Rejected::TokenEnded => match pending.asked {
-                // One that fronts see has ended since, or has expired by a clock that may have jumped.
+                // The issuer was visible to workers but has since been revoked, or has expired by a clock that may have
+                // jumped.
                 Asked::IssueToken(_, Some(issuer)) => basins.tokens.may_have_ended(&issuer),
                 _ => false,
             },
@@ -118,7 +120,7 @@ impl World {
             },
             Rejected::StreamNotFound(..) => {
                 let (group, named) = self.named(node, pending);
-                // A session or follower asks for one incarnation, which may be gone while the name is there again.
+                // A session or follower addresses one incarnation, which may be gone although the name exists again.
                 let is_another = pending.before.is_none_or(|b| group.stream(b.id).is_none())
                     || matches!(pending.asked, Asked::Append { .. } | Asked::Follow { .. });
                 group.was_absent(named.basin, &named.stream, since_us) || is_another
@@ -162,7 +164,7 @@ impl World {
         if ids.filter_map(|id| group.stream_or_gone(id).map(|s| (s, id))).any(|(s, id)| was(s, id)) {
             return Ok(());
         }
-        broken(Rule::ConditionsDurable, format!("stream `{}`: token `{token}` is not in force durably", named.stream))
+        broken(Rule::ConditionsDurable, format!("stream `{}`: the reported token `{token}` was not durably active", named.stream))
     }
 
     fn judge_seq_mismatch(&mut self, node: usize, pending: &Pending, next: u64) -> Result<(), Violation> {
@@ -177,6 +179,6 @@ impl World {
         if ids.filter_map(|id| group.stream_or_gone(id).map(|s| (s, id))).any(|(s, id)| fits(s, id)) {
             return Ok(());
         }
-        broken(Rule::ConditionsDurable, format!("stream `{}`: its next number is not durably {next}", named.stream))
+        broken(Rule::ConditionsDurable, format!("stream `{}`: the reported next sequence number {next} is not durable", named.stream))
     }
 }

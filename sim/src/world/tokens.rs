@@ -1,4 +1,4 @@
-//! Clients that issue and revoke access tokens, and what must hold of the answers and of what fronts see.
+//! Clients that issue and revoke access tokens, and checks of the tokens published to workers.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use super::World;
 use super::asked::Asked;
 use crate::violation::{Rule, Violation, broken};
 
-/// Ids in use: few, so that the same one is issued and revoked at the same time.
+/// Token IDs in use. There are few, so that one ID is issued and revoked concurrently.
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
 
-/// All tokens here may do everything, and no client needs one: the last may go.
+/// Builds a revoke request. All simulated tokens are administrators and no client needs one, so the last may be
+/// revoked.
 const fn revoke(id: TokenId) -> Op {
     Op::RevokeToken { id, last_administrator: LastAdministrator::MayGo }
 }
@@ -20,7 +21,7 @@ const fn revoke(id: TokenId) -> Op {
 impl World {
     pub(super) fn act_on_token(&mut self, client: usize) {
         let id = TokenId::try_from(self.rng.pick(&IDS)).expect("valid");
-        // Often another wants something of the same id, before anybody can know what comes of it.
+        // Often a second client uses the same ID concurrently.
         if self.rng.one_in(2) {
             let visitor = self.swarm.clients_count;
             self.ask_of_token(visitor, id.clone());
@@ -33,7 +34,7 @@ impl World {
             return self.ask(client, revoke(id.clone()), None, Asked::RevokeToken(id));
         }
         let mut secret = [0; 32];
-        // The next request's number, which no other has.
+        // Derive a unique secret from the next request token.
         secret[..8].copy_from_slice(&(self.last_token + 1).to_le_bytes());
         let secret = SecretHash(secret);
         let now = {
@@ -50,7 +51,7 @@ impl World {
             expires_sub_ns: 0,
             created_at_ms: now.wall_ms,
         };
-        // Every other is asked for by one that fronts know, which may be on its way out.
+        // Every second token is issued by a published token, which may be about to be revoked or to expire.
         let issuers = &self.nodes[0].tokens;
         let issuer =
             issuers.values().nth(usize::from(secret.0[0] / 2) % 4).filter(|_| secret.0[0].is_multiple_of(2)).cloned();
@@ -69,13 +70,13 @@ impl World {
         match change {
             TokenChange::Put(token) => {
                 if !truth.was_in_force(&token.secret, since_us) {
-                    return broken(Rule::Tokens, format!("token `{}` is shown and is not so in the log", token.id));
+                    return broken(Rule::Tokens, format!("token `{}` is published but is not active in the log", token.id));
                 }
                 self.nodes[node].tokens.insert(token.id.clone(), token);
             }
             TokenChange::Removed(id) => {
                 if !truth.was_absent(&id, since_us) {
-                    return broken(Rule::Tokens, format!("token `{id}` is shown as gone and is there"));
+                    return broken(Rule::Tokens, format!("token `{id}` is published as removed but still exists"));
                 }
                 self.nodes[node].tokens.remove(&id);
             }
@@ -83,11 +84,11 @@ impl World {
         Ok(())
     }
 
-    /// What fronts see of a shard that has just come back must be exactly what the disk says.
+    /// Checks that the tokens published after recovery match the oracle exactly.
     pub(super) fn audit_tokens(&self, node: usize, shard: ShardId) -> Result<(), Violation> {
         let truth = self.nodes[node].seats[usize::from(shard.0)].truth.basins.tokens.all();
         if shard == ShardId(0) && *truth != self.nodes[node].tokens {
-            let what = format!("tokens {:?} come back of {:?}", self.nodes[node].tokens.keys(), truth.keys());
+            let what = format!("recovered tokens {:?} instead of {:?}", self.nodes[node].tokens.keys(), truth.keys());
             return broken(Rule::ComesBack, what);
         }
         Ok(())

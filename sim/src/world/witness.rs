@@ -1,6 +1,7 @@
-//! Two streams whose clients write down all that they do: a second, black-box opinion by the checker of histories.
+//! History recording for two streams, which the linearizability checker verifies as an independent black-box check.
 //!
-//! They are made once and never deleted, and nothing in them expires, so that the history of a name is that of one stream.
+//! These streams are created once, are never deleted and have infinite retention, so each name has exactly one
+//! incarnation.
 
 use engine::event::{Append, Follow, Op, Read, ReadReply, ReadStart, Reply};
 use model::stored::StoredRecords;
@@ -12,30 +13,30 @@ use crate::history::{self, Ack, BodyHash, Call, Outcome, ReadAnswer, Refusal, Se
 use crate::violation::{Rule, Violation, broken};
 
 impl World {
-    /// Whether the stream is one whose history is kept.
+    /// Returns true if the stream's history is recorded.
     pub(super) const fn is_witness(&self, place: Place) -> bool {
         place.basin == self.swarm.basins_count
     }
 
-    /// A stream whose history is kept.
+    /// Picks a stream whose history is recorded.
     pub(super) fn witness(&mut self) -> Place {
         let streams_count = WITNESSES_MAX.min(self.streams.len());
         Place { basin: self.swarm.basins_count, stream: self.rng.at(streams_count) }
     }
 
-    /// A request leaves its client.
+    /// Records that a client sent a request.
     pub(super) fn record_start(&mut self, client: usize, token: u64, place: Place, call: Call) {
         let name = self.streams[place.stream].as_str();
         let op = self.history.stream(name).start(client as u64, call);
         self.recorded.insert(token, (place.stream, op));
     }
 
-    /// An answer leaves the shard.
+    /// Records that the shard sent a reply.
     pub(super) fn record_reply(&mut self, token: u64, reply: &Reply) {
         self.record_end(token, |call| outcome_of(call, reply));
     }
 
-    /// Nobody will ever answer.
+    /// Records that a request will never get a reply.
     pub(super) fn record_loss(&mut self, token: u64) {
         self.record_end(token, |call| match call {
             Call::Append(_) => Outcome::Unknown,
@@ -50,7 +51,7 @@ impl World {
         history.finish(op, outcome);
     }
 
-    /// Whether a linearizable stream could have answered so.
+    /// Checks that the recorded history is linearizable.
     pub(super) fn check_history(&self) -> Result<(), Violation> {
         match self.history.check() {
             Ok(_) => Ok(()),
@@ -59,7 +60,7 @@ impl World {
     }
 }
 
-/// What the history keeps of a request; `None` when it has no use for it.
+/// Converts a request into a history call. Returns `None` for requests that are not recorded.
 pub(super) fn call_of(op: &Op) -> Option<Call> {
     match op {
         Op::Append(append) => Some(Call::Append(append_of(append))),
@@ -97,7 +98,7 @@ fn outcome_of(call: &Call, reply: &Reply) -> Outcome {
             Outcome::Refused(Refusal::FencingTokenMismatch { actual: token.as_str().to_owned() })
         }
         (Call::Append(_), Reply::Failed(failure)) => Outcome::Refused(Refusal::Other(failure.to_string())),
-        // A limit that leaves room for no record says nothing of the stream.
+        // A limit too small for any record reveals nothing about the stream.
         (Call::Read { .. }, Reply::Read(read)) if read.done && read.batches.is_empty() => Outcome::Failed,
         (Call::Read { .. }, Reply::Read(read)) => Outcome::Read(answer_of(read)),
         (Call::CheckTail, Reply::Tail(tail)) => Outcome::Tail(tail.seq_num),
@@ -118,5 +119,5 @@ fn answer_of(read: &ReadReply) -> ReadAnswer {
     ReadAnswer { records, tail: Some(read.tail.seq_num) }
 }
 
-/// Streams whose history is kept.
+/// Number of streams whose history is recorded.
 const WITNESSES_MAX: usize = 2;

@@ -1,5 +1,5 @@
-//! Tables on a disk that is memory, and rows for them.
-#![allow(dead_code, reason = "each test takes what it needs")]
+//! Test helpers: an in-memory disk for tables, and row generators.
+#![allow(dead_code, reason = "each test binary uses a subset of the helpers")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use model::{GroupId, StreamId};
 use proptest::prelude::*;
 use table::{Block, BlockAt, Builder, FileId, Key, Place, Row, Step, Table, TableId, TableInfo, Union};
 
-/// Looks without end.
+/// An unlimited row budget.
 pub(crate) const ALL: u32 = u32::MAX;
 
-/// Images of tables.
+/// Open tables with their encoded bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Disk(pub(crate) BTreeMap<TableId, (Arc<Table>, Vec<u8>)>);
 
 impl Disk {
-    /// Builds a table of sorted rows and keeps it.
+    /// Builds a table from sorted rows and stores it.
     pub(crate) fn write<'a>(&mut self, id: TableId, level: u32, rows: impl IntoIterator<Item = &'a Row>) -> Arc<Table> {
         let (info, image) = image(id, level, rows);
         self.keep(info, image)
@@ -30,20 +30,20 @@ impl Disk {
         table
     }
 
-    /// Fetches and proves a block.
+    /// Fetches and verifies a block.
     pub(crate) fn block(&self, at: BlockAt) -> Block {
         let (table, image) = &self.0[&at.table];
-        let offset = usize::try_from(table.offset(at.block)).expect("it is in memory");
+        let offset = usize::try_from(table.offset(at.block)).expect("the offset fits in usize");
         table.block(at.block, &image[offset..offset + table::BLOCK_BYTES]).expect("intact")
     }
 
-    /// All rows of some tables.
+    /// Returns the merged rows of `tables`.
     pub(crate) fn rows(&self, tables: impl IntoIterator<Item = Arc<Table>>) -> Vec<Row> {
         let mut union = Union::new(tables);
         let next = || match union.step(|at| Some(self.block(at)), |_| true, &mut ALL.clone()) {
             Step::Found(row) => Some(row),
             Step::Nothing => None,
-            step @ (Step::Need(_) | Step::Paused) => panic!("all blocks are here: {step:?}"),
+            step @ (Step::Need(_) | Step::Paused) => panic!("all blocks are available: {step:?}"),
         };
         std::iter::from_fn(next).collect()
     }
@@ -53,7 +53,7 @@ pub(crate) fn image<'a>(id: TableId, level: u32, rows: impl IntoIterator<Item = 
     let mut builder = Builder::new(id, level);
     let mut image = Vec::new();
     for row in rows {
-        builder.push(row).expect("sorted and possible");
+        builder.push(row).expect("rows are sorted and valid");
         image.extend(builder.take());
     }
     let built = builder.finish().expect("a table has a row");
@@ -65,7 +65,7 @@ pub(crate) fn open(image: &[u8]) -> Table {
     Table::open(image).expect("intact")
 }
 
-/// A quiet stream's row: one record in one frame.
+/// Returns a row of a quiet stream: one record in one frame.
 pub(crate) fn quiet(stream: u64, seq_num: u64, file: u64) -> Row {
     Row {
         key: Key { group: GroupId(1), stream: StreamId(stream), first_seq_num: seq_num },
@@ -78,11 +78,11 @@ pub(crate) fn quiet(stream: u64, seq_num: u64, file: u64) -> Row {
         frames_count: 1,
         records_count: 1,
         metered_bytes: 108,
-        arrived_s: 1_700_000_000 + u32::try_from(seq_num).expect("a small one"),
+        arrived_s: 1_700_000_000 + u32::try_from(seq_num).expect("the sequence number is small"),
     }
 }
 
-/// Few values that meet, and some at the ends of what fits.
+/// Generates mostly small values, which collide often, and some extreme values.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![4 => 0u64..6, 2 => 0u64..100_000, 1 => any::<u64>(), 1 => (u64::MAX - 3)..=u64::MAX]
 }
@@ -91,7 +91,7 @@ fn small(max: u32) -> impl Strategy<Value = u32> {
     prop_oneof![4 => 1u32..=3.min(max), 2 => 1u32..=max.min(300_000), 1 => 1..=max]
 }
 
-/// Any possible row.
+/// Generates an arbitrary valid row.
 pub(crate) fn row() -> impl Strategy<Value = Row> {
     let key = (prop_oneof![3 => 0u32..3, 1 => any::<u32>()], number(), number());
     let records = (small(u32::MAX), prop_oneof![3 => Just(0), 1 => number()]);
@@ -118,7 +118,7 @@ pub(crate) fn row() -> impl Strategy<Value = Row> {
     })
 }
 
-/// Rows by their keys.
+/// Generates rows with unique keys.
 pub(crate) fn rows(count_max: usize) -> impl Strategy<Value = BTreeMap<Key, Row>> {
     prop::collection::vec(row(), 1..count_max).prop_map(|rows| rows.into_iter().map(|row| (row.key, row)).collect())
 }

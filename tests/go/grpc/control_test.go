@@ -1,4 +1,4 @@
-// Basins, streams, access tokens: made, listed, configured, deleted, and what is refused.
+// Tests creating, listing, configuring and deleting basins, streams and access tokens, and the related errors.
 
 package grpc
 
@@ -15,7 +15,7 @@ func age(seconds int) s2.RetentionPolicyAge {
 	return s2.RetentionPolicyAge(time.Duration(seconds) * time.Second)
 }
 
-func TestBasinsAreMadeListedConfiguredAndDeleted(t *testing.T) {
+func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	ctx, s := start(t), client(t)
 	prefix := unique("go")
 	for i := range 3 {
@@ -24,7 +24,7 @@ func TestBasinsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 		equal(t, info.Name, name)
 		equal(t, info.State, s2.BasinStateActive)
 	}
-	page := must(s.ListBasins(ctx, &s2.ListBasinsRequest{Prefix: prefix, Limit: some(uint64(2))}))(t)
+	page := must(s.ListBasins(ctx, &s2.ListBasinsRequest{Prefix: prefix, Limit: ptr(uint64(2))}))(t)
 	equal(t, len(page.Basins), 2)
 	equal(t, page.HasMore, true)
 	page = must(s.ListBasins(ctx, &s2.ListBasinsRequest{Prefix: prefix, StartAfter: prefix + "-1"}))(t)
@@ -51,18 +51,18 @@ func TestBasinsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 	basin := must(s.BasinClient(name))(t)
 	must(basin.StreamClient("made/by append").Append(ctx, batch("a")))(t)
 
-	succeeds(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: name}))
+	expectOK(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: name}))
 	_, err := s.CreateBasin(ctx, &s2.CreateBasinRequest{Basin: name, Config: &s2.BasinConfig{}})
-	refused(t, err, codes.FailedPrecondition, "deleted")
+	expectError(t, err, codes.FailedPrecondition, "deleted")
 	for _, basin := range must(s.ListBasins(ctx, &s2.ListBasinsRequest{Prefix: name}))(t).Basins {
 		if basin.State == s2.BasinStateActive {
-			t.Fatal("deleted, and listed as if it were not")
+			t.Fatal("a deleted basin is listed as active")
 		}
 	}
 }
 
-// The client reads the timestamping of every configuration that it gets, unset or not.
-func TestABasinsDefaultShowsItsTimestampingUnset(t *testing.T) {
+// The SDK dereferences the timestamping field of every configuration that it receives, even if the field is unset.
+func TestBasinDefaultConfigIncludesUnsetTimestamping(t *testing.T) {
 	ctx, s := start(t), client(t)
 	defer func() {
 		if fault := recover(); fault != nil {
@@ -72,12 +72,12 @@ func TestABasinsDefaultShowsItsTimestampingUnset(t *testing.T) {
 	name, _ := newBasin(t, ctx, s, &s2.BasinConfig{
 		DefaultStreamConfig: &s2.StreamConfig{RetentionPolicy: age(77), Timestamping: &s2.Timestamping{}},
 	})
-	shown := must(s.GetBasinConfig(ctx, name))(t).DefaultStreamConfig
-	equal[s2.RetentionPolicy](t, shown.RetentionPolicy, age(77))
-	equal(t, *shown.Timestamping, s2.Timestamping{})
+	defaultConfig := must(s.GetBasinConfig(ctx, name))(t).DefaultStreamConfig
+	equal[s2.RetentionPolicy](t, defaultConfig.RetentionPolicy, age(77))
+	equal(t, *defaultConfig.Timestamping, s2.Timestamping{})
 }
 
-func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
+func TestStreamsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	ctx, s := start(t), client(t)
 	_, basin := newBasin(t, ctx, s, nil)
 	for i := range 7 {
@@ -88,7 +88,7 @@ func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 			t.Fatalf("created at %v, deleted at %v", info.CreatedAt, info.DeletedAt)
 		}
 	}
-	page := must(basin.ListStreams(ctx, &s2.ListStreamsRequest{Prefix: "dir 0/", Limit: some(uint64(3))}))(t)
+	page := must(basin.ListStreams(ctx, &s2.ListStreamsRequest{Prefix: "dir 0/", Limit: ptr(uint64(3))}))(t)
 	equal(t, len(page.Streams), 3)
 	equal(t, page.HasMore, true)
 	page = must(basin.ListStreams(ctx, &s2.ListStreamsRequest{StartAfter: page.Streams[2].Name}))(t)
@@ -97,7 +97,7 @@ func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 	name := "dir 0/é0"
 	config := must(basin.GetStreamConfig(ctx, name))(t)
 	equal[s2.RetentionPolicy](t, config.RetentionPolicy, age(604800))
-	arrival := &s2.Timestamping{Mode: s2.TimestampingModeClientArrival, Uncapped: some(true)}
+	arrival := &s2.Timestamping{Mode: s2.TimestampingModeClientArrival, Uncapped: ptr(true)}
 	change := &s2.ReconfigureStreamRequest{
 		Stream: name,
 		Config: &s2.StreamConfig{RetentionPolicy: age(5), Timestamping: arrival},
@@ -109,41 +109,41 @@ func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 	config = must(basin.GetStreamConfig(ctx, name))(t)
 	equal(t, config.Timestamping.Uncapped != nil && *config.Timestamping.Uncapped, false)
 
-	succeeds(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: name}))
+	expectOK(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: name}))
 	for _, stream := range must(basin.ListStreams(ctx, &s2.ListStreamsRequest{Prefix: name}))(t).Streams {
 		if stream.DeletedAt == nil {
-			t.Fatal("deleted, and listed as if it were not")
+			t.Fatal("a deleted stream is listed as active")
 		}
 	}
 }
 
-func TestWhatIsMissingOrTakenHasItsStatus(t *testing.T) {
+func TestMissingAndDuplicateResourcesReturnTheirStatus(t *testing.T) {
 	ctx, s := start(t), client(t)
 	name, basin := newBasin(t, ctx, s, nil)
 	_, err := s.CreateBasin(ctx, &s2.CreateBasinRequest{Basin: name, Config: &s2.BasinConfig{}})
-	refused(t, err, codes.AlreadyExists, name)
+	expectError(t, err, codes.AlreadyExists, name)
 	taken := &s2.CreateStreamRequest{Stream: "taken", Config: defaults()}
 	must(basin.CreateStream(ctx, taken))(t)
 	_, err = basin.CreateStream(ctx, taken)
-	refused(t, err, codes.AlreadyExists, "taken")
+	expectError(t, err, codes.AlreadyExists, "taken")
 	_, err = basin.StreamClient("missing").CheckTail(ctx)
-	refused(t, err, codes.NotFound, "missing")
+	expectError(t, err, codes.NotFound, "missing")
 	_, err = basin.StreamClient("missing").Append(ctx, batch("a"))
-	refused(t, err, codes.NotFound, "missing")
+	expectError(t, err, codes.NotFound, "missing")
 	_, err = basin.StreamClient("missing").Read(ctx, from(0))
-	refused(t, err, codes.NotFound, "missing")
-	refused(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: "missing"}), codes.NotFound, "missing")
-	succeeds(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: "missing", IfExists: true}))
+	expectError(t, err, codes.NotFound, "missing")
+	expectError(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: "missing"}), codes.NotFound, "missing")
+	expectOK(t, basin.DeleteStream(ctx, &s2.DeleteStreamRequest{Stream: "missing", IfExists: true}))
 
-	nowhere := unique("nowhere")
-	_, err = s.GetBasinConfig(ctx, nowhere)
-	refused(t, err, codes.NotFound, nowhere)
-	refused(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: nowhere}), codes.NotFound, nowhere)
-	succeeds(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: nowhere, IfExists: true}))
-	_, err = must(s.BasinClient(nowhere))(t).ListStreams(ctx, &s2.ListStreamsRequest{})
-	refused(t, err, codes.NotFound, nowhere)
+	missingBasin := unique("nowhere")
+	_, err = s.GetBasinConfig(ctx, missingBasin)
+	expectError(t, err, codes.NotFound, missingBasin)
+	expectError(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: missingBasin}), codes.NotFound, missingBasin)
+	expectOK(t, s.DeleteBasin(ctx, &s2.DeleteBasinRequest{Basin: missingBasin, IfExists: true}))
+	_, err = must(s.BasinClient(missingBasin))(t).ListStreams(ctx, &s2.ListStreamsRequest{})
+	expectError(t, err, codes.NotFound, missingBasin)
 	_, err = s.CreateBasin(ctx, &s2.CreateBasinRequest{Basin: "no", Config: &s2.BasinConfig{}})
-	refused(t, err, codes.InvalidArgument, "")
+	expectError(t, err, codes.InvalidArgument, "")
 }
 
 func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
@@ -171,19 +171,19 @@ func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
 	equal(t, *info.Scope.OpGroups.Basin, s2.ReadWritePermissions{Read: true, Write: true})
 	equal(t, *info.Scope.OpGroups.Account, s2.ReadWritePermissions{})
 
-	holder := clientWith(t, secret)
-	ours := must(holder.BasinClient(name))(t)
-	must(ours.CreateStream(ctx, &s2.CreateStreamRequest{Stream: "s", Config: defaults()}))(t)
-	must(ours.StreamClient("s").Append(ctx, batch("a")))(t)
+	scopedClient := clientWith(t, secret)
+	scopedBasin := must(scopedClient.BasinClient(name))(t)
+	must(scopedBasin.CreateStream(ctx, &s2.CreateStreamRequest{Stream: "s", Config: defaults()}))(t)
+	must(scopedBasin.StreamClient("s").Append(ctx, batch("a")))(t)
 	equal(t, bodies(read(t, ctx, basin.StreamClient("mine/s"), from(0))), "a")
-	_, err := ours.StreamClient("s").Append(ctx, command(s2.CommandRecordTrim{SeqNum: 1}))
-	refused(t, err, codes.PermissionDenied, "")
-	_, err = holder.ListBasins(ctx, &s2.ListBasinsRequest{})
-	refused(t, err, codes.PermissionDenied, "")
+	_, err := scopedBasin.StreamClient("s").Append(ctx, command(s2.CommandRecordTrim{SeqNum: 1}))
+	expectError(t, err, codes.PermissionDenied, "")
+	_, err = scopedClient.ListBasins(ctx, &s2.ListBasinsRequest{})
+	expectError(t, err, codes.PermissionDenied, "")
 
 	equal(t, must(s.RevokeAccessToken(ctx, id))(t).ID, id)
-	_, err = ours.StreamClient("s").Append(ctx, batch("b"))
-	refused(t, err, codes.Unauthenticated, "")
+	_, err = scopedBasin.StreamClient("s").Append(ctx, batch("b"))
+	expectError(t, err, codes.Unauthenticated, "")
 	_, err = s.RevokeAccessToken(ctx, id)
-	refused(t, err, codes.NotFound, id)
+	expectError(t, err, codes.NotFound, id)
 }

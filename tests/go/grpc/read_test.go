@@ -1,4 +1,4 @@
-// Single reads: where they start, where they stop, and what they say at the tail.
+// Tests unary reads: start positions, limits and the response at the tail.
 
 package grpc
 
@@ -17,16 +17,16 @@ func TestAReadStopsAtItsLimits(t *testing.T) {
 		t.Helper()
 		return bodies(read(t, ctx, stream, &s2.ReadRequest{Start: s2.ReadStartSeqNum(seqNum), Limit: limit}))
 	}
-	equal(t, limited(1, s2.ReadLimit{Count: some(uint64(2))}), "b c")
-	// Each record counts nine bytes.
-	equal(t, limited(0, s2.ReadLimit{Bytes: some(uint64(27))}), "a b c")
-	equal(t, limited(0, s2.ReadLimit{Bytes: some(uint64(26))}), "a b")
-	equal(t, limited(0, s2.ReadLimit{Bytes: some(uint64(8))}), "")
+	equal(t, limited(1, s2.ReadLimit{Count: ptr(uint64(2))}), "b c")
+	// Each record has a metered size of nine bytes.
+	equal(t, limited(0, s2.ReadLimit{Bytes: ptr(uint64(27))}), "a b c")
+	equal(t, limited(0, s2.ReadLimit{Bytes: ptr(uint64(26))}), "a b")
+	equal(t, limited(0, s2.ReadLimit{Bytes: ptr(uint64(8))}), "")
 	equal(t, bodies(read(t, ctx, stream, &s2.ReadRequest{Start: s2.ReadStartTailOffset(1)})), "d")
 	equal(t, bodies(read(t, ctx, stream, &s2.ReadRequest{Start: s2.ReadStartTailOffset(99)})), "a b c d")
 }
 
-func TestAtAndBeyondTheTailTheAnswerIsTheTail(t *testing.T) {
+func TestReadAtOrBeyondTheTailReturnsTheTail(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("a")))(t)
@@ -35,7 +35,7 @@ func TestAtAndBeyondTheTailTheAnswerIsTheTail(t *testing.T) {
 	}
 }
 
-func TestASingleReadHoldsOneMebibyte(t *testing.T) {
+func TestUnaryReadReturnsAtMostOneMebibyte(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	for range 3 {
@@ -48,16 +48,16 @@ func TestASingleReadHoldsOneMebibyte(t *testing.T) {
 	equal(t, len(read(t, ctx, stream, from(3))), 1000)
 }
 
-func TestCompressionChangesNothing(t *testing.T) {
+func TestCompressedRecordsRoundTrip(t *testing.T) {
 	ctx := start(t)
-	stream := newStreamOf(t, ctx, clientWith(t, "any", s2.WithCompression(true)), defaults())
+	stream := newStreamWithConfig(t, ctx, clientWith(t, "any", s2.WithCompression(true)), defaults())
 	body := strings.Repeat("compressible ", 10_000)
 	must(stream.Append(ctx, batch(body)))(t)
 	sender, receiver, err := stream.AppendSession(ctx)
-	succeeds(t, err)
-	succeeds(t, sender.Send(batch(body)))
+	expectOK(t, err)
+	expectOK(t, sender.Send(batch(body)))
 	equal(t, must(receiver.Recv())(t).EndSeqNum, 2)
-	succeeds(t, sender.Close())
+	expectOK(t, sender.Close())
 	equal(t, bodies(read(t, ctx, stream, from(0))), body+" "+body)
 	equal(t, bodies(readSession(t, ctx, stream, 2)), body+" "+body)
 }

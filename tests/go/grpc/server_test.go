@@ -1,6 +1,7 @@
-// S2's own Go SDK of the gRPC generation (0.10.0), which speaks TLS only and trusts the roots of the system. This file starts the
-// server that it talks to: the binary `MILLRACE_BIN` with a certificate of its own, on a free port, in a temporary directory.
-// Or else `S2_ACCOUNT_ENDPOINT` and `S2_BASIN_ENDPOINT` (host:port) name one that runs already.
+// Tests Millrace with S2's gRPC-based Go SDK (0.10.0), which requires TLS and trusts the system's root certificates.
+//
+// This file starts the binary `MILLRACE_BIN` with a self-signed certificate, on a free port and in a temporary
+// directory. To use a running server instead, set `S2_ACCOUNT_ENDPOINT` and `S2_BASIN_ENDPOINT` (host:port).
 
 package grpc
 
@@ -34,7 +35,7 @@ func TestMain(m *testing.M) {
 
 func withServer(binary string, run func() int) (int, error) {
 	if binary == "" {
-		return 0, fmt.Errorf("MILLRACE_BIN names the server's binary, or S2_ACCOUNT_ENDPOINT and S2_BASIN_ENDPOINT a running server")
+		return 0, fmt.Errorf("set MILLRACE_BIN to the server binary, or S2_ACCOUNT_ENDPOINT and S2_BASIN_ENDPOINT to a running server")
 	}
 	folder, err := os.MkdirTemp("", "millrace-go-")
 	if err != nil {
@@ -57,22 +58,22 @@ func withServer(binary string, run func() int) (int, error) {
 	if err := server.Start(); err != nil {
 		return 0, err
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- server.Wait() }()
-	if err := awaitPort(endpoint, ended); err != nil {
+	exited := make(chan error, 1)
+	go func() { exited <- server.Wait() }()
+	if err := awaitPort(endpoint, exited); err != nil {
 		server.Process.Kill()
 		text, _ := os.ReadFile(log.Name())
-		return 0, fmt.Errorf("the server does not start: %w\n%s", err, text)
+		return 0, fmt.Errorf("the server failed to start: %w\n%s", err, text)
 	}
 	os.Setenv("S2_ACCOUNT_ENDPOINT", endpoint)
 	os.Setenv("S2_BASIN_ENDPOINT", endpoint)
-	// Read when the first connection is made, and never again.
+	// Go reads this variable only once, when it opens the first TLS connection.
 	os.Setenv("SSL_CERT_FILE", filepath.Join(data, "tls-self.crt"))
 	status := run()
-	return status, stop(server, ended)
+	return status, stop(server, exited)
 }
 
-// A port that was free a moment ago.
+// freePort returns a port that was free a moment ago.
 func freePort() (int, error) {
 	probe, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -82,32 +83,32 @@ func freePort() (int, error) {
 	return probe.Addr().(*net.TCPAddr).Port, nil
 }
 
-func awaitPort(endpoint string, ended <-chan error) error {
+func awaitPort(endpoint string, exited <-chan error) error {
 	deadline := time.After(startSecondsMax * time.Second)
 	for {
 		if connection, err := net.Dial("tcp", endpoint); err == nil {
 			return connection.Close()
 		}
 		select {
-		case err := <-ended:
-			return fmt.Errorf("it ended: %v", err)
+		case err := <-exited:
+			return fmt.Errorf("the process exited: %v", err)
 		case <-deadline:
-			return fmt.Errorf("nobody listens after %d s", startSecondsMax)
+			return fmt.Errorf("the port is still closed after %d s", startSecondsMax)
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }
 
-// The server must end well when it is asked to.
-func stop(server *exec.Cmd, ended <-chan error) error {
+// stop sends SIGTERM and checks that the server exits cleanly.
+func stop(server *exec.Cmd, exited <-chan error) error {
 	if err := server.Process.Signal(syscall.SIGTERM); err != nil {
-		return fmt.Errorf("the server ended before it was asked to: %w", err)
+		return fmt.Errorf("the server exited before SIGTERM: %w", err)
 	}
 	select {
-	case err := <-ended:
+	case err := <-exited:
 		return err
 	case <-time.After(stopSecondsMax * time.Second):
 		server.Process.Kill()
-		return fmt.Errorf("the server still runs after %d s", stopSecondsMax)
+		return fmt.Errorf("the server is still running after %d s", stopSecondsMax)
 	}
 }

@@ -1,4 +1,4 @@
-// Append sessions with many batches in flight, read sessions to the tail and beyond it.
+// Tests pipelined append sessions, and read sessions that end at the tail or follow it.
 
 package grpc
 
@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// The first `count` records, by a session.
+// readSession reads the first count records with a read session.
 func readSession(t *testing.T, ctx context.Context, stream *s2.StreamClient, count uint64) []s2.SequencedRecord {
 	t.Helper()
 	request := &s2.ReadSessionRequest{Start: s2.ReadStartSeqNum(0), Limit: s2.ReadLimit{Count: &count}}
@@ -29,7 +29,7 @@ func readSession(t *testing.T, ctx context.Context, stream *s2.StreamClient, cou
 	}
 }
 
-// Sends from a goroutine of its own, so that acks are taken while batches go out.
+// send sends inputs from a separate goroutine, so that the caller can receive acks concurrently.
 func send(sender s2.Sender[*s2.AppendInput], inputs []*s2.AppendInput) <-chan error {
 	sent := make(chan error, 1)
 	go func() {
@@ -48,18 +48,18 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	sender, receiver, err := stream.AppendSession(ctx)
-	succeeds(t, err)
+	expectOK(t, err)
 	var inputs []*s2.AppendInput
 	for i := range uint64(500) {
 		// Each condition holds only if the batches arrive in order.
-		inputs = append(inputs, &s2.AppendInput{Records: batch(fmt.Sprint(i), "").Records, MatchSeqNum: some(2 * i)})
+		inputs = append(inputs, &s2.AppendInput{Records: batch(fmt.Sprint(i), "").Records, MatchSeqNum: ptr(2 * i)})
 	}
 	sent := send(sender, inputs)
 	for i := range uint64(500) {
 		output := must(receiver.Recv())(t)
 		equal(t, [2]uint64{output.StartSeqNum, output.EndSeqNum}, [2]uint64{2 * i, 2*i + 2})
 	}
-	succeeds(t, <-sent)
+	expectOK(t, <-sent)
 	_, err = receiver.Recv()
 	equal(t, err, io.EOF)
 	got := readSession(t, ctx, stream, 1000)
@@ -72,40 +72,40 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 	}
 }
 
-func TestAFailedConditionEndsTheSessionAfterTheAcksBeforeIt(t *testing.T) {
+func TestFailedConditionEndsTheSessionAfterEarlierAcks(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	sender, receiver, err := stream.AppendSession(ctx)
-	succeeds(t, err)
-	bad := &s2.AppendInput{Records: batch("b").Records, MatchSeqNum: some(uint64(7))}
-	// The last may find the session ended.
+	expectOK(t, err)
+	bad := &s2.AppendInput{Records: batch("b").Records, MatchSeqNum: ptr(uint64(7))}
+	// The session may have ended by the time the last batch is sent.
 	sent := send(sender, []*s2.AppendInput{batch("a"), bad, batch("c")})
 	equal(t, must(receiver.Recv())(t).EndSeqNum, 1)
 	_, err = receiver.Recv()
-	refused(t, err, codes.FailedPrecondition, "sequence number")
+	expectError(t, err, codes.FailedPrecondition, "sequence number")
 	<-sent
 	equal(t, bodies(read(t, ctx, stream, from(0))), "a")
 }
 
-func TestASessionOnAMissingStreamIsRefused(t *testing.T) {
+func TestSessionOnAMissingStreamIsRejected(t *testing.T) {
 	ctx := start(t)
 	_, basin := newBasin(t, ctx, client(t), nil)
 	missing := basin.StreamClient("missing")
 	sender, receiver, err := missing.AppendSession(ctx)
-	succeeds(t, err)
+	expectOK(t, err)
 	<-send(sender, []*s2.AppendInput{batch("a")})
 	_, err = receiver.Recv()
-	refused(t, err, codes.NotFound, "missing")
+	expectError(t, err, codes.NotFound, "missing")
 	session := must(missing.ReadSession(ctx, &s2.ReadSessionRequest{Start: s2.ReadStartSeqNum(0)}))(t)
 	_, err = session.Recv()
-	refused(t, err, codes.NotFound, "missing")
+	expectError(t, err, codes.NotFound, "missing")
 }
 
 func TestABatchingSenderKeepsTheOrder(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	sender, receiver, err := stream.AppendSession(ctx)
-	succeeds(t, err)
+	expectOK(t, err)
 	batching := must(s2.NewAppendRecordBatchingSender(sender, s2.WithMatchSeqNum(0)))(t)
 	sent := make(chan error, 1)
 	go func() {
@@ -126,7 +126,7 @@ func TestABatchingSenderKeepsTheOrder(t *testing.T) {
 		equal(t, must(output, err)(t).StartSeqNum, end)
 		end = output.EndSeqNum
 	}
-	succeeds(t, <-sent)
+	expectOK(t, <-sent)
 	equal(t, end, 2500)
 }
 
@@ -138,7 +138,7 @@ func TestALimitedSessionEndsAtTheTail(t *testing.T) {
 	equal(t, bodies(readSession(t, ctx, stream, 1)), "a")
 }
 
-func TestASessionFromBeyondTheTailIsToldTheTail(t *testing.T) {
+func TestSessionBeyondTheTailReturnsTheTail(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("a")))(t)
@@ -146,32 +146,32 @@ func TestASessionFromBeyondTheTailIsToldTheTail(t *testing.T) {
 	equal(t, must(session.Recv())(t).(s2.ReadOutputNextSeqNum), 1)
 }
 
-// Without heartbeats a message with nothing in it is an error to the client; with them it is passed over.
-func TestAFollowerCatchesUpAndThenSeesWhatOthersAppend(t *testing.T) {
+// With heartbeats disabled, the SDK treats an empty message as an error. With heartbeats enabled, it skips the message.
+func TestTailingReaderCatchesUpAndReceivesNewRecords(t *testing.T) {
 	for name, heartbeats := range map[string]bool{"silent": false, "heartbeats": true} {
 		t.Run(name, func(t *testing.T) {
 			ctx := start(t)
 			stream := newStream(t, ctx)
 			must(stream.Append(ctx, batch("0", "1", "2")))(t)
-			follower := must(stream.ReadSession(ctx, &s2.ReadSessionRequest{Start: s2.ReadStartSeqNum(0), Heartbeats: heartbeats}))(t)
-			equal(t, bodies(records(t, must(follower.Recv())(t))), "0 1 2")
+			tailingReader := must(stream.ReadSession(ctx, &s2.ReadSessionRequest{Start: s2.ReadStartSeqNum(0), Heartbeats: heartbeats}))(t)
+			equal(t, bodies(records(t, must(tailingReader.Recv())(t))), "0 1 2")
 			for i := 3; i < 103; i++ {
 				must(stream.Append(ctx, batch(fmt.Sprint(i))))(t)
-				equal(t, bodies(records(t, must(follower.Recv())(t))), fmt.Sprint(i))
+				equal(t, bodies(records(t, must(tailingReader.Recv())(t))), fmt.Sprint(i))
 			}
 			idle := make(chan string, 1)
 			go func() {
-				output, err := follower.Recv()
+				output, err := tailingReader.Recv()
 				if err != nil {
 					idle <- err.Error()
 					return
 				}
 				idle <- bodies(output.(s2.ReadOutputBatch).Records)
 			}()
-			// The longest time between two heartbeats, and a little more.
+			// Wait slightly longer than the maximum heartbeat interval.
 			select {
 			case text := <-idle:
-				t.Fatalf("got %q while nobody appended", text)
+				t.Fatalf("got %q while the stream was idle", text)
 			case <-time.After(16 * time.Second):
 			}
 			must(stream.Append(ctx, batch("103")))(t)
@@ -180,7 +180,7 @@ func TestAFollowerCatchesUpAndThenSeesWhatOthersAppend(t *testing.T) {
 	}
 }
 
-func TestManySessionsAtOnceStayApart(t *testing.T) {
+func TestConcurrentSessionsAreIsolated(t *testing.T) {
 	ctx := start(t)
 	_, basin := newBasin(t, ctx, client(t), &s2.BasinConfig{CreateStreamOnAppend: true})
 	ended := make(chan error)
@@ -189,11 +189,11 @@ func TestManySessionsAtOnceStayApart(t *testing.T) {
 		go func() { ended <- appendAndFollow(ctx, basin.StreamClient(fmt.Sprint(i)), fmt.Sprint(i)) }()
 	}
 	for range sessions {
-		succeeds(t, <-ended)
+		expectOK(t, <-ended)
 	}
 }
 
-// Appends 50 batches by a session and sees them in another.
+// appendAndFollow appends 50 batches in an append session and verifies them in a read session.
 func appendAndFollow(ctx context.Context, stream *s2.StreamClient, body string) error {
 	sender, receiver, err := stream.AppendSession(ctx)
 	if err != nil {
@@ -223,7 +223,7 @@ func appendAndFollow(ctx context.Context, stream *s2.StreamClient, body string) 
 		}
 		for _, record := range output.(s2.ReadOutputBatch).Records {
 			if string(record.Body) != body {
-				return fmt.Errorf("a record of stream %s says %s", body, record.Body)
+				return fmt.Errorf("a record of stream %s has body %s", body, record.Body)
 			}
 			next++
 		}

@@ -1,4 +1,4 @@
-// What the tests share: clients, streams of their own, batches, and how a call must end.
+// Shared test helpers: clients, per-test streams, batches and assertions.
 
 package grpc
 
@@ -15,10 +15,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A test that takes longer than this hangs.
+// A test that runs longer than this is considered hung.
 const testSecondsMax = 90
 
-// Beside other tests: each has basins of its own.
+// start marks the test as parallel, which is safe because each test has its own basins, and returns its context.
 func start(t *testing.T) context.Context {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), testSecondsMax*time.Second)
@@ -45,7 +45,7 @@ func unique(prefix string) string {
 	return fmt.Sprintf("%s-%x", prefix, random)
 }
 
-// The value of a call that must succeed: `must(call())(t)`.
+// must returns the value of a call that must succeed. Usage: `must(call())(t)`.
 func must[T any](value T, err error) func(*testing.T) T {
 	return func(t *testing.T) T {
 		t.Helper()
@@ -56,7 +56,7 @@ func must[T any](value T, err error) func(*testing.T) T {
 	}
 }
 
-func succeeds(t *testing.T, err error) {
+func expectOK(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -70,11 +70,11 @@ func equal[T comparable](t *testing.T, got, expected T) {
 	}
 }
 
-// The call must end with this status, and its message must have these words.
-func refused(t *testing.T, err error, code codes.Code, words string) {
+// expectError checks that err has the given status code and that its message contains substring.
+func expectError(t *testing.T, err error, code codes.Code, substring string) {
 	t.Helper()
-	if err == nil || status.Code(err) != code || !strings.Contains(err.Error(), words) {
-		t.Fatalf("got %v, expected %s with the words %q", err, code, words)
+	if err == nil || status.Code(err) != code || !strings.Contains(err.Error(), substring) {
+		t.Fatalf("got %v, expected %s containing %q", err, code, substring)
 	}
 }
 
@@ -88,31 +88,31 @@ func newBasin(t *testing.T, ctx context.Context, s *s2.Client, config *s2.BasinC
 	return name, must(s.BasinClient(name))(t)
 }
 
-func newStreamOf(t *testing.T, ctx context.Context, s *s2.Client, config *s2.StreamConfig) *s2.StreamClient {
+func newStreamWithConfig(t *testing.T, ctx context.Context, s *s2.Client, config *s2.StreamConfig) *s2.StreamClient {
 	t.Helper()
 	_, basin := newBasin(t, ctx, s, nil)
 	must(basin.CreateStream(ctx, &s2.CreateStreamRequest{Stream: "stream", Config: config}))(t)
 	return basin.StreamClient("stream")
 }
 
-// The client takes no configuration of a stream without its timestamping.
+// defaults returns an empty stream configuration. The SDK requires the timestamping field to be present.
 func defaults() *s2.StreamConfig {
 	return &s2.StreamConfig{Timestamping: &s2.Timestamping{}}
 }
 
 func newStream(t *testing.T, ctx context.Context) *s2.StreamClient {
 	t.Helper()
-	return newStreamOf(t, ctx, client(t), defaults())
+	return newStreamWithConfig(t, ctx, client(t), defaults())
 }
 
-func some[T any](value T) *T {
+func ptr[T any](value T) *T {
 	return &value
 }
 
 func input(records ...s2.AppendRecord) *s2.AppendInput {
-	batch, left := s2.NewAppendRecordBatch(records...)
-	if len(left) > 0 {
-		panic("more records than a batch holds")
+	batch, remaining := s2.NewAppendRecordBatch(records...)
+	if len(remaining) > 0 {
+		panic("too many records for one batch")
 	}
 	return &s2.AppendInput{Records: batch}
 }
@@ -133,7 +133,7 @@ func from(seqNum uint64) *s2.ReadRequest {
 	return &s2.ReadRequest{Start: s2.ReadStartSeqNum(seqNum)}
 }
 
-// The records of an answer that must have some, or an empty batch.
+// records returns the records of a read response, which must be a batch. The batch may be empty.
 func records(t *testing.T, output s2.ReadOutput) []s2.SequencedRecord {
 	t.Helper()
 	batch, ok := output.(s2.ReadOutputBatch)

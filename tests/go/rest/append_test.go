@@ -1,4 +1,4 @@
-// Single appends and what they may be held to: conditions, commands, timestamps, headers.
+// Tests unary appends: conditions, commands, timestamps and headers.
 
 package rest
 
@@ -36,7 +36,7 @@ func TestAppendsAreAckedAndReadBack(t *testing.T) {
 	equal(t, bodies(read[1:]), " c")
 }
 
-func TestMatchSeqNumAdmitsOneOfMany(t *testing.T) {
+func TestMatchSeqNumAcceptsOneOfManyConcurrentAppends(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, &s2.AppendInput{Records: batch("a", "b").Records, MatchSeqNum: s2.Uint64(0)}))(t)
@@ -48,12 +48,12 @@ func TestMatchSeqNumAdmitsOneOfMany(t *testing.T) {
 	equal(t, mismatch.ExpectedSeqNum, 2)
 	equal(t, mismatch.Status, 412)
 
-	var rivals sync.WaitGroup
+	var writers sync.WaitGroup
 	won := make(chan struct{}, 20)
 	for range cap(won) {
-		rivals.Add(1)
+		writers.Add(1)
 		go func() {
-			defer rivals.Done()
+			defer writers.Done()
 			_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, MatchSeqNum: s2.Uint64(2)})
 			var mismatch *s2.SeqNumMismatchError
 			if err == nil {
@@ -63,12 +63,12 @@ func TestMatchSeqNumAdmitsOneOfMany(t *testing.T) {
 			}
 		}()
 	}
-	rivals.Wait()
+	writers.Wait()
 	equal(t, len(won), 1)
 	equal(t, bodies(must(stream.Read(ctx, from(0)))(t).Records), "a b c")
 }
 
-func TestAFenceKeepsOthersOut(t *testing.T) {
+func TestFencingTokenRejectsOtherWriters(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, command(s2.NewFenceCommandRecord("mine", nil))))(t)
@@ -79,7 +79,7 @@ func TestAFenceKeepsOthersOut(t *testing.T) {
 		t.Fatalf("got %v", err)
 	}
 	equal(t, mismatch.ExpectedFencingToken, "mine")
-	// Who names no token is let in, and may fence anew.
+	// An append without a fencing token is accepted, and may set a new token.
 	must(stream.Append(ctx, command(s2.NewFenceCommandRecord("", nil))))(t)
 	must(stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, FencingToken: s2.String("")}))(t)
 	read := must(stream.Read(ctx, from(0)))(t).Records
@@ -90,12 +90,12 @@ func TestAFenceKeepsOthersOut(t *testing.T) {
 	equal(t, bodies(others.Records), "a c")
 }
 
-func TestATrimHidesRecords(t *testing.T) {
+func TestTrimHidesRecords(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("a", "b", "c")))(t)
 	must(stream.Append(ctx, command(s2.NewTrimCommandRecord(2, nil))))(t)
-	// Trimmed records may be seen for a while.
+	// Trimmed records may remain visible for a short time.
 	for must(stream.Read(ctx, from(0)))(t).Records[0].SeqNum != 2 {
 		select {
 		case <-ctx.Done():
@@ -106,7 +106,7 @@ func TestATrimHidesRecords(t *testing.T) {
 	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 4)
 }
 
-func TestTimestampsAreKeptAsTheModeSays(t *testing.T) {
+func TestTimestampsFollowTheTimestampingMode(t *testing.T) {
 	ctx := start(t)
 	at := func(timestamps ...uint64) *s2.AppendInput {
 		input := &s2.AppendInput{}
@@ -116,7 +116,7 @@ func TestTimestampsAreKeptAsTheModeSays(t *testing.T) {
 		return input
 	}
 	preferred := newStream(t, ctx)
-	// One that goes back is lifted to the one before it.
+	// A timestamp that goes backwards is raised to the previous record's timestamp.
 	ack := must(preferred.Append(ctx, at(1000, 2000, 1500)))(t)
 	equal(t, ack.Start.Timestamp, 1000)
 	equal(t, ack.End.Timestamp, 2000)
@@ -125,47 +125,47 @@ func TestTimestampsAreKeptAsTheModeSays(t *testing.T) {
 	equal(t, [2]uint64{read[0].SeqNum, read[0].Timestamp}, [2]uint64{1, 2000})
 	read = must(preferred.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(0), Until: s2.Uint64(2000)}))(t).Records
 	equal(t, len(read), 1)
-	ahead := uint64(time.Now().Add(time.Hour).UnixMilli())
-	if capped := must(preferred.Append(ctx, at(ahead)))(t).End.Timestamp; capped >= ahead || capped < 1_000_000_000_000 {
+	future := uint64(time.Now().Add(time.Hour).UnixMilli())
+	if capped := must(preferred.Append(ctx, at(future)))(t).End.Timestamp; capped >= future || capped < 1_000_000_000_000 {
 		t.Fatalf("a timestamp in the future became %d", capped)
 	}
 
 	mode := func(mode s2.TimestampingMode, uncapped bool) *s2.StreamClient {
 		config := &s2.StreamConfig{Timestamping: &s2.TimestampingConfig{Mode: &mode, Uncapped: &uncapped}}
-		return newStreamOf(t, ctx, client(), config)
+		return newStreamWithConfig(t, ctx, client(), config)
 	}
-	equal(t, must(mode(s2.TimestampingModeClientPrefer, true).Append(ctx, at(ahead)))(t).End.Timestamp, ahead)
+	equal(t, must(mode(s2.TimestampingModeClientPrefer, true).Append(ctx, at(future)))(t).End.Timestamp, future)
 	if arrived := must(mode(s2.TimestampingModeArrival, false).Append(ctx, at(5)))(t).End.Timestamp; arrived < 1_000_000_000_000 {
 		t.Fatalf("the client's timestamp %d was kept", arrived)
 	}
 	_, err := mode(s2.TimestampingModeClientRequire, false).Append(ctx, batch("a"))
-	refused(t, err, 422, "invalid")
+	expectError(t, err, 422, "invalid")
 }
 
-func TestABatchThatContradictsTheRulesIsRefused(t *testing.T) {
+func TestInvalidBatchIsRejected(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	_, err := stream.Append(ctx, command(s2.AppendRecord{Headers: []s2.Header{s2.NewHeader("", "explode")}}))
-	refused(t, err, 422, "invalid")
+	expectError(t, err, 422, "invalid")
 	unnamed := []s2.Header{s2.NewHeader("", "a"), s2.NewHeader("b", "c")}
 	_, err = stream.Append(ctx, command(s2.AppendRecord{Headers: unnamed}))
-	refused(t, err, 422, "invalid")
+	expectError(t, err, 422, "invalid")
 	_, err = stream.Append(ctx, command(s2.NewFenceCommandRecord(strings.Repeat("x", 37), nil)))
-	refused(t, err, 422, "invalid")
+	expectError(t, err, 422, "invalid")
 	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 0)
 }
 
-func TestASealedStreamNeedsItsKey(t *testing.T) {
+func TestEncryptedStreamRequiresItsKey(t *testing.T) {
 	ctx := start(t)
 	cipher := s2.EncryptionAlgorithmAegis256
 	basin := newBasin(t, ctx, client(), &s2.BasinConfig{StreamCipher: &cipher})
 	info := must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "sealed"}))(t)
 	equal(t, *info.Cipher, cipher)
 	key := must(s2.NewEncryptionKeyFromBytes([]byte(strings.Repeat("k", 32))))(t)
-	holder := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &key})
-	must(holder.Append(ctx, batch("secret")))(t)
-	equal(t, bodies(must(holder.Read(ctx, from(0)))(t).Records), "secret")
-	stranger := must(s2.NewEncryptionKeyFromBytes([]byte(strings.Repeat("s", 32))))(t)
-	_, err := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &stranger}).Read(ctx, from(0))
-	refused(t, err, 400, "decryption_failed")
+	encrypted := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &key})
+	must(encrypted.Append(ctx, batch("secret")))(t)
+	equal(t, bodies(must(encrypted.Read(ctx, from(0)))(t).Records), "secret")
+	wrongKey := must(s2.NewEncryptionKeyFromBytes([]byte(strings.Repeat("s", 32))))(t)
+	_, err := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &wrongKey}).Read(ctx, from(0))
+	expectError(t, err, 400, "decryption_failed")
 }

@@ -1,4 +1,4 @@
-// Basins, streams, access tokens: made, listed, configured, deleted, and what is refused.
+// Tests creating, listing, configuring and deleting basins, streams and access tokens, and the related errors.
 
 package rest
 
@@ -10,7 +10,7 @@ import (
 	"github.com/s2-streamstore/s2-sdk-go/s2"
 )
 
-func TestBasinsAreMadeListedConfiguredAndDeleted(t *testing.T) {
+func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	ctx, s := start(t), client()
 	prefix := unique("go")
 	for i := range 3 {
@@ -51,23 +51,23 @@ func TestBasinsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 		t.Fatalf("not cleared: %+v", config.DefaultStreamConfig)
 	}
 
-	succeeds(t, s.Basins.Delete(ctx, name))
-	left := s.Basins.Iter(ctx, &s2.ListBasinsArgs{Prefix: prefix, Limit: s2.Ptr(1)})
+	expectOK(t, s.Basins.Delete(ctx, name))
+	remaining := s.Basins.Iter(ctx, &s2.ListBasinsArgs{Prefix: prefix, Limit: s2.Ptr(1)})
 	count := 0
-	for left.Next() {
+	for remaining.Next() {
 		count++
 	}
-	succeeds(t, left.Err())
+	expectOK(t, remaining.Err())
 	equal(t, count, 2)
 	_, err := s.Basins.Create(ctx, s2.CreateBasinArgs{Basin: name})
-	refused(t, err, 409, "basin_deletion_pending")
+	expectError(t, err, 409, "basin_deletion_pending")
 }
 
-func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
+func TestStreamsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	ctx := start(t)
 	basin := newBasin(t, ctx, client(), nil)
 	for i := range 7 {
-		// A slash, a space and letters beyond ASCII: each has to survive the path.
+		// A slash, a space and non-ASCII letters must all survive URL encoding.
 		name := s2.StreamName(fmt.Sprintf("dir %d/é%d", i/4, i))
 		info := must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: name}))(t)
 		equal(t, info.Name, name)
@@ -80,7 +80,7 @@ func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 	for all.Next() {
 		count++
 	}
-	succeeds(t, all.Err())
+	expectOK(t, all.Err())
 	equal(t, count, 7)
 
 	name := s2.StreamName("dir 0/é0")
@@ -104,33 +104,33 @@ func TestStreamsAreMadeListedConfiguredAndDeleted(t *testing.T) {
 	equal(t, *got.Timestamping.Mode, s2.TimestampingModeClientPrefer)
 	equal(t, *got.Timestamping.Uncapped, true)
 
-	succeeds(t, basin.Streams.Delete(ctx, name))
-	left := must(basin.Streams.List(ctx, &s2.ListStreamsArgs{Prefix: string(name)}))(t).Streams
-	if len(left) > 0 && left[0].DeletedAt == nil {
-		t.Fatal("deleted, and listed as if it were not")
+	expectOK(t, basin.Streams.Delete(ctx, name))
+	remaining := must(basin.Streams.List(ctx, &s2.ListStreamsArgs{Prefix: string(name)}))(t).Streams
+	if len(remaining) > 0 && remaining[0].DeletedAt == nil {
+		t.Fatal("a deleted stream is listed as active")
 	}
 }
 
-func TestADeletedStreamMadeAgainStartsFromZero(t *testing.T) {
+func TestRecreatedStreamStartsFromZero(t *testing.T) {
 	ctx := start(t)
 	basin := newBasin(t, ctx, client(), nil)
-	again := s2.CreateStreamArgs{Stream: "again"}
-	must(basin.Streams.Create(ctx, again))(t)
+	createArgs := s2.CreateStreamArgs{Stream: "again"}
+	must(basin.Streams.Create(ctx, createArgs))(t)
 	must(basin.Stream("again").Append(ctx, batch("old")))(t)
-	succeeds(t, basin.Streams.Delete(ctx, "again"))
-	// The name stays taken until the records are gone.
+	expectOK(t, basin.Streams.Delete(ctx, "again"))
+	// The name cannot be reused until the records have been deleted.
 	for {
-		_, err := basin.Streams.Create(ctx, again)
+		_, err := basin.Streams.Create(ctx, createArgs)
 		if err == nil {
 			break
 		}
-		refused(t, err, 409, "stream_deletion_pending")
+		expectError(t, err, 409, "stream_deletion_pending")
 		time.Sleep(50 * time.Millisecond)
 	}
 	equal(t, must(basin.Stream("again").Append(ctx, batch("new")))(t).Start.SeqNum, 0)
 }
 
-func TestEnsureSaysWhatItDid(t *testing.T) {
+func TestEnsureReportsItsResult(t *testing.T) {
 	ctx, s := start(t), client()
 	name := s2.BasinName(unique("go"))
 	ensured := must(s.Basins.Ensure(ctx, s2.EnsureBasinArgs{Basin: name}))(t)
@@ -147,28 +147,28 @@ func TestEnsureSaysWhatItDid(t *testing.T) {
 	equal(t, stream.Result, s2.ProvisionResultNoop)
 }
 
-func TestWhatIsMissingOrTakenHasItsCode(t *testing.T) {
+func TestMissingAndDuplicateResourcesReturnTheirErrorCodes(t *testing.T) {
 	ctx, s := start(t), client()
 	basin := newBasin(t, ctx, s, nil)
 	_, err := s.Basins.Create(ctx, s2.CreateBasinArgs{Basin: s2.BasinName(basin.Name())})
-	refused(t, err, 409, "resource_already_exists")
+	expectError(t, err, 409, "resource_already_exists")
 	must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "taken"}))(t)
 	_, err = basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "taken"})
-	refused(t, err, 409, "resource_already_exists")
-	refused(t, basin.Streams.Delete(ctx, "missing"), 404, "stream_not_found")
+	expectError(t, err, 409, "resource_already_exists")
+	expectError(t, basin.Streams.Delete(ctx, "missing"), 404, "stream_not_found")
 	_, err = basin.Stream("missing").CheckTail(ctx)
-	refused(t, err, 404, "stream_not_found")
+	expectError(t, err, 404, "stream_not_found")
 	_, err = basin.Stream("missing").Append(ctx, batch("a"))
-	refused(t, err, 404, "stream_not_found")
+	expectError(t, err, 404, "stream_not_found")
 
-	nowhere := unique("nowhere")
-	_, err = s.Basins.GetConfig(ctx, s2.BasinName(nowhere))
-	refused(t, err, 404, "basin_not_found")
-	refused(t, s.Basins.Delete(ctx, s2.BasinName(nowhere)), 404, "basin_not_found")
-	_, err = s.Basin(nowhere).Streams.List(ctx, nil)
-	refused(t, err, 404, "basin_not_found")
-	_, err = s.Basin(nowhere).Stream("s").Append(ctx, batch("a"))
-	refused(t, err, 404, "basin_not_found")
+	missingBasin := unique("nowhere")
+	_, err = s.Basins.GetConfig(ctx, s2.BasinName(missingBasin))
+	expectError(t, err, 404, "basin_not_found")
+	expectError(t, s.Basins.Delete(ctx, s2.BasinName(missingBasin)), 404, "basin_not_found")
+	_, err = s.Basin(missingBasin).Streams.List(ctx, nil)
+	expectError(t, err, 404, "basin_not_found")
+	_, err = s.Basin(missingBasin).Stream("s").Append(ctx, batch("a"))
+	expectError(t, err, 404, "basin_not_found")
 }
 
 func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
@@ -194,18 +194,18 @@ func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
 	equal(t, *listed.AccessTokens[0].Scope.Basins.Exact, basin.Name())
 	equal(t, listed.AccessTokens[0].Scope.OpGroups.Basin.Write, true)
 
-	holder := clientWith(issued.AccessToken, s2.ClientOptions{})
-	ours := holder.Basin(basin.Name())
-	must(ours.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "s"}))(t)
-	must(ours.Stream("s").Append(ctx, batch("a")))(t)
+	scopedClient := clientWith(issued.AccessToken, s2.ClientOptions{})
+	scopedBasin := scopedClient.Basin(basin.Name())
+	must(scopedBasin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "s"}))(t)
+	must(scopedBasin.Stream("s").Append(ctx, batch("a")))(t)
 	equal(t, bodies(must(basin.Stream("mine/s").Read(ctx, from(0)))(t).Records), "a")
-	_, err := ours.Stream("s").Append(ctx, command(s2.NewTrimCommandRecord(1, nil)))
-	refused(t, err, 403, "permission_denied")
-	_, err = holder.Basins.List(ctx, nil)
-	refused(t, err, 403, "permission_denied")
+	_, err := scopedBasin.Stream("s").Append(ctx, command(s2.NewTrimCommandRecord(1, nil)))
+	expectError(t, err, 403, "permission_denied")
+	_, err = scopedClient.Basins.List(ctx, nil)
+	expectError(t, err, 403, "permission_denied")
 
-	succeeds(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}))
-	_, err = ours.Stream("s").Append(ctx, batch("b"))
-	refused(t, err, 401, "authn")
-	refused(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}), 404, "access_token_not_found")
+	expectOK(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}))
+	_, err = scopedBasin.Stream("s").Append(ctx, batch("b"))
+	expectError(t, err, 401, "authn")
+	expectError(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}), 404, "access_token_not_found")
 }

@@ -1,4 +1,4 @@
-// Single reads: where they start, where they stop, and what they say at the tail.
+// Tests unary reads: start positions, limits and the response at the tail.
 
 package rest
 
@@ -19,7 +19,7 @@ func TestAReadStopsAtItsLimits(t *testing.T) {
 		return bodies(must(stream.Read(ctx, &options))(t).Records)
 	}
 	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(1), Count: s2.Uint64(2)}), "b c")
-	// Each record counts nine bytes.
+	// Each record has a metered size of nine bytes.
 	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(27)}), "a b c")
 	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(26)}), "a b")
 	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(8)}), "")
@@ -30,9 +30,9 @@ func TestAReadStopsAtItsLimits(t *testing.T) {
 
 func TestReadingAtTheTailIsATypedErrorOrAWait(t *testing.T) {
 	ctx := start(t)
-	// A client that may try again forgets the tail of such an answer.
-	once := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: 1}})
-	stream := newStreamOf(t, ctx, once, nil)
+	// With retries enabled, the SDK drops the tail from this error.
+	noRetries := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: 1}})
+	stream := newStreamWithConfig(t, ctx, noRetries, nil)
 	must(stream.Append(ctx, batch("a")))(t)
 	for _, seqNum := range []uint64{1, 9} {
 		_, err := stream.Read(ctx, from(seqNum))
@@ -45,20 +45,20 @@ func TestReadingAtTheTailIsATypedErrorOrAWait(t *testing.T) {
 	waited := must(stream.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(9), Clamp: s2.Bool(true), Wait: s2.Int32(1)}))(t)
 	equal(t, len(waited.Records), 0)
 
-	answer := make(chan string)
+	result := make(chan string)
 	go func() {
 		batch, err := stream.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(1), Wait: s2.Int32(4)})
 		if err != nil {
-			answer <- err.Error()
+			result <- err.Error()
 			return
 		}
-		answer <- bodies(batch.Records)
+		result <- bodies(batch.Records)
 	}()
 	must(stream.Append(ctx, batch("b")))(t)
-	equal(t, <-answer, "b")
+	equal(t, <-result, "b")
 }
 
-func TestASingleReadHoldsOneMebibyte(t *testing.T) {
+func TestUnaryReadReturnsAtMostOneMebibyte(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	for range 3 {
@@ -74,16 +74,16 @@ func TestASingleReadHoldsOneMebibyte(t *testing.T) {
 	equal(t, len(must(stream.Read(ctx, from(3)))(t).Records), 1000)
 }
 
-func TestCompressionChangesNothing(t *testing.T) {
+func TestCompressedRecordsRoundTrip(t *testing.T) {
 	for name, compression := range map[string]s2.CompressionType{"gzip": s2.CompressionGzip, "zstd": s2.CompressionZstd} {
 		t.Run(name, func(t *testing.T) {
 			ctx := start(t)
-			stream := newStreamOf(t, ctx, clientWith("ignored", s2.ClientOptions{Compression: compression}), nil)
+			stream := newStreamWithConfig(t, ctx, clientWith("ignored", s2.ClientOptions{Compression: compression}), nil)
 			body := strings.Repeat("compressible ", 10_000)
 			must(stream.Append(ctx, batch(body)))(t)
 			session := must(stream.AppendSession(ctx, nil))(t)
 			equal(t, ackOf(t, ctx, submit(t, ctx, session, batch(body))).End.SeqNum, 2)
-			succeeds(t, session.Close())
+			expectOK(t, session.Close())
 			equal(t, bodies(must(stream.Read(ctx, from(0)))(t).Records), body+" "+body)
 			equal(t, bodies(readSession(t, ctx, stream, 2)), body+" "+body)
 		})

@@ -1,4 +1,4 @@
-// Append sessions with many batches in flight, read sessions to the tail and beyond it.
+// Tests pipelined append sessions, and read sessions that end at the tail or follow it.
 
 package rest
 
@@ -22,7 +22,7 @@ func ackOf(t *testing.T, ctx context.Context, ticket *s2.BatchSubmitTicket) *s2.
 	return must(ticket.Ack(ctx))(t)
 }
 
-// The first `count` records, by a session.
+// readSession reads the first count records with a read session.
 func readSession(t *testing.T, ctx context.Context, stream *s2.StreamClient, count uint64) []s2.SequencedRecord {
 	t.Helper()
 	session := must(stream.ReadSession(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(0), Count: &count}))(t)
@@ -31,7 +31,7 @@ func readSession(t *testing.T, ctx context.Context, stream *s2.StreamClient, cou
 	for session.Next() {
 		records = append(records, session.Record())
 	}
-	succeeds(t, session.Err())
+	expectOK(t, session.Err())
 	return records
 }
 
@@ -49,7 +49,7 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 		ack := ackOf(t, ctx, ticket)
 		equal(t, [2]uint64{ack.Start.SeqNum, ack.End.SeqNum}, [2]uint64{2 * uint64(i), 2*uint64(i) + 2})
 	}
-	succeeds(t, session.Close())
+	expectOK(t, session.Close())
 	equal(t, session.LastAckedPosition().End.SeqNum, 1000)
 	for i, record := range readSession(t, ctx, stream, 1000) {
 		equal(t, record.SeqNum, uint64(i))
@@ -59,14 +59,14 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 	}
 }
 
-// The client hears of a session's acks, of its error and of its end from two channels, in no order. An error close behind an ack
-// can go unheard; the batch then runs into its timeout and goes out again in another session. Hence the ack is awaited first,
-// and the timeout is short.
-func TestAFailedConditionEndsTheSessionAfterTheAcksBeforeIt(t *testing.T) {
+// The SDK receives a session's acks, error and end from two channels, in no fixed order. It can miss an error that
+// closely follows an ack; the batch then times out and is resent in a new session. The test therefore waits for the ack
+// first and uses a short timeout.
+func TestFailedConditionEndsTheSessionAfterEarlierAcks(t *testing.T) {
 	ctx := start(t)
-	stubborn := &s2.RetryConfig{MaxAttempts: 50, MaxBaseDelay: 100 * time.Millisecond}
-	options := s2.ClientOptions{RetryConfig: stubborn, RequestTimeout: time.Second}
-	stream := newStreamOf(t, ctx, clientWith("ignored", options), nil)
+	manyRetries := &s2.RetryConfig{MaxAttempts: 50, MaxBaseDelay: 100 * time.Millisecond}
+	options := s2.ClientOptions{RetryConfig: manyRetries, RequestTimeout: time.Second}
+	stream := newStreamWithConfig(t, ctx, clientWith("ignored", options), nil)
 	session := must(stream.AppendSession(ctx, nil))(t)
 	equal(t, ackOf(t, ctx, submit(t, ctx, session, batch("a"))).End.SeqNum, 1)
 	bad := submit(t, ctx, session, &s2.AppendInput{Records: batch("b").Records, MatchSeqNum: s2.Uint64(7)})
@@ -76,23 +76,23 @@ func TestAFailedConditionEndsTheSessionAfterTheAcksBeforeIt(t *testing.T) {
 		t.Fatalf("got %v", err)
 	}
 	equal(t, mismatch.ExpectedSeqNum, 1)
-	succeeds(t, session.Close())
+	expectOK(t, session.Close())
 	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 1)
 }
 
-func TestASessionOnAMissingStreamIsRefused(t *testing.T) {
+func TestSessionOnAMissingStreamIsRejected(t *testing.T) {
 	ctx := start(t)
 	missing := newBasin(t, ctx, client(), nil).Stream("missing")
 	session := must(missing.AppendSession(ctx, nil))(t)
 	_, err := submit(t, ctx, session, batch("a")).Ack(ctx)
-	refused(t, err, 404, "stream_not_found")
-	succeeds(t, session.Close())
+	expectError(t, err, 404, "stream_not_found")
+	expectOK(t, session.Close())
 	reader := must(missing.ReadSession(ctx, from(0)))(t)
 	equal(t, reader.Next(), false)
-	refused(t, reader.Err(), 404, "stream_not_found")
+	expectError(t, reader.Err(), 404, "stream_not_found")
 }
 
-func TestAReadSessionBeyondTheTailIsRefused(t *testing.T) {
+func TestReadSessionBeyondTheTailIsRejected(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("a")))(t)
@@ -105,7 +105,7 @@ func TestAReadSessionBeyondTheTailIsRefused(t *testing.T) {
 	equal(t, beyond.Tail.SeqNum, 1)
 }
 
-func TestAProducerBatchesByItself(t *testing.T) {
+func TestProducerBatchesAutomatically(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	session := must(stream.AppendSession(ctx, nil))(t)
@@ -118,43 +118,43 @@ func TestAProducerBatchesByItself(t *testing.T) {
 	for i, ticket := range tickets {
 		equal(t, must(ticket.Ack(ctx))(t).SeqNum(), uint64(i))
 	}
-	succeeds(t, producer.Close())
-	succeeds(t, session.Close())
+	expectOK(t, producer.Close())
+	expectOK(t, session.Close())
 }
 
-func TestAFollowerCatchesUpAndThenSeesWhatOthersAppend(t *testing.T) {
+func TestTailingReaderCatchesUpAndReceivesNewRecords(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("0", "1", "2")))(t)
-	follower := must(stream.ReadSession(ctx, from(0)))(t)
-	defer follower.Close()
+	tailingReader := must(stream.ReadSession(ctx, from(0)))(t)
+	defer tailingReader.Close()
 	for i := range uint64(103) {
 		if i >= 3 {
 			must(stream.Append(ctx, batch(fmt.Sprint(i))))(t)
 		}
-		if !follower.Next() {
-			t.Fatalf("the follow ended: %v", follower.Err())
+		if !tailingReader.Next() {
+			t.Fatalf("the read session ended: %v", tailingReader.Err())
 		}
-		equal(t, follower.Record().SeqNum, i)
-		equal(t, string(follower.Record().Body), fmt.Sprint(i))
+		equal(t, tailingReader.Record().SeqNum, i)
+		equal(t, string(tailingReader.Record().Body), fmt.Sprint(i))
 	}
-	equal(t, follower.NextReadPosition().SeqNum, 103)
+	equal(t, tailingReader.NextReadPosition().SeqNum, 103)
 }
 
-// The client gives up on a session that is silent for 20 s, and this one may not try again.
-func TestHeartbeatsKeepAnIdleFollowerOpen(t *testing.T) {
+// The SDK abandons a session that is silent for 20 s, and retries are disabled here.
+func TestHeartbeatsKeepAnIdleReadSessionOpen(t *testing.T) {
 	ctx := start(t)
 	s := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: 1}})
-	stream := newStreamOf(t, ctx, s, nil)
+	stream := newStreamWithConfig(t, ctx, s, nil)
 	must(stream.Append(ctx, batch("a")))(t)
-	follower := must(stream.ReadSession(ctx, from(1)))(t)
-	defer follower.Close()
+	tailingReader := must(stream.ReadSession(ctx, from(1)))(t)
+	defer tailingReader.Close()
 	ended := make(chan string, 1)
 	go func() {
-		if follower.Next() {
-			ended <- string(follower.Record().Body)
+		if tailingReader.Next() {
+			ended <- string(tailingReader.Record().Body)
 		} else {
-			ended <- fmt.Sprintf("the follow ended: %v", follower.Err())
+			ended <- fmt.Sprintf("the read session ended: %v", tailingReader.Err())
 		}
 	}()
 	select {
@@ -162,12 +162,12 @@ func TestHeartbeatsKeepAnIdleFollowerOpen(t *testing.T) {
 		t.Fatal(text)
 	case <-time.After(24 * time.Second):
 	}
-	equal(t, follower.LastObservedTail().SeqNum, 1)
+	equal(t, tailingReader.LastObservedTail().SeqNum, 1)
 	must(stream.Append(ctx, batch("b")))(t)
 	equal(t, <-ended, "b")
 }
 
-func TestManySessionsAtOnceStayApart(t *testing.T) {
+func TestConcurrentSessionsAreIsolated(t *testing.T) {
 	ctx := start(t)
 	basin := newBasin(t, ctx, client(), &s2.BasinConfig{CreateStreamOnAppend: s2.Bool(true)})
 	for i := range 20 {
@@ -183,7 +183,7 @@ func TestManySessionsAtOnceStayApart(t *testing.T) {
 				last = submit(t, ctx, session, batch(name))
 			}
 			equal(t, ackOf(t, ctx, last).End.SeqNum, 50)
-			succeeds(t, session.Close())
+			expectOK(t, session.Close())
 			for _, record := range readSession(t, ctx, stream, 50) {
 				equal(t, string(record.Body), name)
 			}

@@ -1,5 +1,5 @@
-// S2's own Go SDK (0.19.0) against the server named by `S2_TARGET`: HTTP/1.1 for single requests, HTTP/2 with prior knowledge
-// for sessions. This file has what the others share: clients, streams of their own, batches.
+// Tests the server at `S2_TARGET` with S2's Go SDK (0.19.0), which uses HTTP/1.1 for unary requests and HTTP/2 with
+// prior knowledge for sessions. This file has the shared helpers: clients, per-test streams and batches.
 
 package rest
 
@@ -16,18 +16,18 @@ import (
 	"github.com/s2-streamstore/s2-sdk-go/s2"
 )
 
-// A test that takes longer than this hangs.
+// A test that runs longer than this is considered hung.
 const testSecondsMax = 90
 
 func TestMain(m *testing.M) {
 	if os.Getenv("S2_TARGET") == "" {
-		fmt.Fprintln(os.Stderr, "S2_TARGET names the server, e.g. http://127.0.0.1:8080")
+		fmt.Fprintln(os.Stderr, "set S2_TARGET to the server's URL, e.g. http://127.0.0.1:8080")
 		os.Exit(2)
 	}
 	os.Exit(m.Run())
 }
 
-// Beside other tests: each has basins of its own.
+// start marks the test as parallel, which is safe because each test has its own basins, and returns its context.
 func start(t *testing.T) context.Context {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), testSecondsMax*time.Second)
@@ -36,7 +36,7 @@ func start(t *testing.T) context.Context {
 }
 
 func clientWith(token string, options s2.ClientOptions) *s2.Client {
-	// A path, even a single slash, would take the place of `/v1`.
+	// Any path, even a single slash, would replace `/v1`.
 	target := strings.TrimSuffix(os.Getenv("S2_TARGET"), "/")
 	options.BaseURL = target
 	options.MakeBasinBaseURL = func(string) string { return target }
@@ -55,7 +55,7 @@ func unique(prefix string) string {
 	return fmt.Sprintf("%s-%x", prefix, random)
 }
 
-// The value of a call that must succeed: `must(call())(t)`.
+// must returns the value of a call that must succeed. Usage: `must(call())(t)`.
 func must[T any](value T, err error) func(*testing.T) T {
 	return func(t *testing.T) T {
 		t.Helper()
@@ -66,7 +66,7 @@ func must[T any](value T, err error) func(*testing.T) T {
 	}
 }
 
-func succeeds(t *testing.T, err error) {
+func expectOK(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -80,11 +80,11 @@ func equal[T comparable](t *testing.T, got, expected T) {
 	}
 }
 
-// The server's refusal must be this one.
-func refused(t *testing.T, err error, status int, code string) {
+// expectError checks that err is a server error with the given status and code.
+func expectError(t *testing.T, err error, status int, code string) {
 	t.Helper()
-	var refusal *s2.S2Error
-	if !errors.As(err, &refusal) || refusal.Status != status || refusal.Code != code || refusal.Origin != "server" {
+	var serverError *s2.S2Error
+	if !errors.As(err, &serverError) || serverError.Status != status || serverError.Code != code || serverError.Origin != "server" {
 		t.Fatalf("got %v, expected %d %s", err, status, code)
 	}
 }
@@ -96,7 +96,7 @@ func newBasin(t *testing.T, ctx context.Context, s *s2.Client, config *s2.BasinC
 	return s.Basin(name)
 }
 
-func newStreamOf(t *testing.T, ctx context.Context, s *s2.Client, config *s2.StreamConfig) *s2.StreamClient {
+func newStreamWithConfig(t *testing.T, ctx context.Context, s *s2.Client, config *s2.StreamConfig) *s2.StreamClient {
 	t.Helper()
 	basin := newBasin(t, ctx, s, nil)
 	must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "stream", Config: config}))(t)
@@ -105,7 +105,7 @@ func newStreamOf(t *testing.T, ctx context.Context, s *s2.Client, config *s2.Str
 
 func newStream(t *testing.T, ctx context.Context) *s2.StreamClient {
 	t.Helper()
-	return newStreamOf(t, ctx, client(), nil)
+	return newStreamWithConfig(t, ctx, client(), nil)
 }
 
 func batch(bodies ...string) *s2.AppendInput {

@@ -1,37 +1,40 @@
-//! What an object of a journal says. Each says all that is needed to find the rest, so the last one is the only thing to look for.
+//! The format of a journal object.
+//!
+//! Each object references everything else that the journal needs, so recovery only has to find the last object.
 //!
 //! ```text
 //! "MRJ1"   number u64
 //! count u32 of runs:    epoch u64   first slot u64   count u64
 //! count u32 of files:   name   bytes u64   0 head since u64 (all ones: never written)  |  1 epoch u64 number u64
 //! count u32 of writes:  name   offset u64   bytes
-//! CRC-32C u32 of all that
+//! CRC-32C u32 of all preceding bytes
 //! ```
-//! Numbers are little-endian. Names, heads and bytes have their length, a u32, before them.
+//!
+//! Integers are little-endian. Names, heads and bytes are prefixed with their length as a u32.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes};
 
-/// Where an object is: each owner has an epoch, and fills its slots one after the other.
+/// The position of an object. Each owner has an epoch and fills the slots of that epoch in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Slot {
     pub(super) epoch: u64,
-    /// Slot 0 says whose the epoch is.
+    /// Position within the epoch. Slot 0 identifies the owner.
     pub(super) number: u64,
 }
 
-/// Names the objects of a file that is stored whole.
+/// Identifies the objects of a file that was uploaded whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Blob {
     pub(super) epoch: u64,
     pub(super) number: u64,
 }
 
-/// How a file is kept.
+/// The representation of a file in the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kept {
-    /// As its writes, the first of which is in the object with the number `since`.
+    /// A sequence of writes. The first write is in the object numbered `since`.
     Written {
         bytes: u64,
         head: Bytes,
@@ -50,19 +53,20 @@ pub(super) struct Write {
     pub(super) bytes: Bytes,
 }
 
-/// One object.
+/// A decoded journal object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Contents {
-    /// How many came before it, whoever made them.
+    /// Number of preceding objects, over all epochs.
     pub(super) number: u64,
-    /// Where the last of those are, in order: a first slot, and how many. Invariant: they have all earlier writes of the files.
+    /// The slots of the most recent preceding objects, in order, as runs of (first slot, count). Invariant: these
+    /// objects contain all earlier writes to `files`.
     runs: VecDeque<(Slot, u64)>,
     pub(super) files: BTreeMap<String, Kept>,
     pub(super) writes: Vec<Write>,
 }
 
 impl Slot {
-    /// Where an owner puts its first object.
+    /// Returns the slot of the first object of an epoch.
     pub(super) const fn first(epoch: u64) -> Self {
         Self { epoch, number: 1 }
     }
@@ -73,18 +77,18 @@ impl Slot {
 }
 
 impl Contents {
-    /// The objects before it that are needed.
+    /// Returns the slots of the preceding objects that are still needed.
     pub(super) fn earlier(&self) -> impl Iterator<Item = Slot> + '_ {
         self.runs.iter().flat_map(|(first, count)| (0..*count).map(|at| first.behind(at)))
     }
 
-    /// Forgets the objects that have nothing of any file, and returns them.
+    /// Drops the references to objects that precede the first write of every current file, and returns their slots.
     pub(super) fn trim(&mut self) -> Vec<Slot> {
         let since = |kept: &Kept| if let Kept::Written { since, .. } = kept { *since } else { None };
         let needed = self.number - self.files.values().filter_map(since).min().unwrap_or(self.number);
         let mut unneeded = Vec::new();
         for _ in needed..self.runs.iter().map(|(_, count)| count).sum() {
-            let (first, count) = self.runs.pop_front().expect("they were counted");
+            let (first, count) = self.runs.pop_front().expect("the loop is bounded by the total length of the runs");
             unneeded.push(first);
             if count > 1 {
                 self.runs.push_front((first.behind(1), count - 1));
@@ -93,7 +97,7 @@ impl Contents {
         unneeded
     }
 
-    /// It is durable there, and becomes the next one.
+    /// Records that this object is durable in `slot`, and resets `self` to be the next object.
     pub(super) fn stored_at(&mut self, slot: Slot) {
         match self.runs.back_mut() {
             Some((first, count)) if first.behind(*count) == slot => *count += 1,
@@ -138,7 +142,7 @@ impl Contents {
         sealed(to)
     }
 
-    /// `None` when it is damaged, or of a later version.
+    /// Decodes an object. Returns `None` if it is corrupt or has a newer format.
     pub(super) fn decode(object: &Bytes) -> Option<Self> {
         let mut from = Fields(unsealed(object)?);
         if from.take(MAGIC.len())? != MAGIC[..] {
@@ -160,20 +164,20 @@ impl Contents {
     }
 }
 
-/// Bytes with their CRC behind them.
+/// Appends a CRC-32C to `bytes`.
 pub(super) fn sealed(mut bytes: Vec<u8>) -> Bytes {
     bytes.put_u32_le(crc32c::crc32c(&bytes));
     bytes.into()
 }
 
-/// The same without it, if it is theirs.
+/// Verifies and strips the trailing CRC-32C. Returns `None` on a mismatch.
 pub(super) fn unsealed(object: &Bytes) -> Option<Bytes> {
     let (bytes, crc) = object.split_last_chunk()?;
     (crc32c::crc32c(bytes) == u32::from_le_bytes(*crc)).then(|| object.slice(..bytes.len()))
 }
 
 fn put_count(to: &mut Vec<u8>, count: usize) {
-    to.put_u32_le(u32::try_from(count).expect("an object has some MiB"));
+    to.put_u32_le(u32::try_from(count).expect("a journal object is at most a few MiB"));
 }
 
 fn put_bytes(to: &mut Vec<u8>, bytes: &[u8]) {
@@ -181,7 +185,7 @@ fn put_bytes(to: &mut Vec<u8>, bytes: &[u8]) {
     to.put_slice(bytes);
 }
 
-/// What is left of an object.
+/// A reader over the remaining bytes of an object.
 struct Fields(Bytes);
 
 impl Fields {
@@ -198,7 +202,8 @@ impl Fields {
         self.take(count as usize)
     }
 
-    /// Of a file in the directory, and of no other: whoever can write to the bucket must not write elsewhere.
+    /// Reads a file name and rejects path traversal. Write access to the bucket must not allow writes outside the
+    /// directory.
     fn name(&mut self) -> Option<String> {
         let name = String::from_utf8(self.bytes()?.to_vec()).ok()?;
         (name.starts_with(char::is_alphanumeric) && !name.contains('/')).then_some(name)

@@ -1,9 +1,13 @@
-//! Who may write to a journal: fencing by names, in one bucket or three.
+//! Epoch-based fencing of journal writers, using conditional PUT in one or three buckets.
 //!
-//! An owner has an epoch, which it has got by creating its slot 0 in most buckets. It fills the slots behind that one after the other, each when most
-//! buckets have the one before. The next owner *seals* the epoch: it creates an empty object, a fence, in the first slot that is free in most buckets.
-//! Any two majorities have a bucket in common, so nothing was committed from there on, nor ever will be. What it finds in a slot may have been
-//! committed, though one bucket alone show it: that counts. Fences and slots 0 are never deleted, since nobody knows how long an owner may sleep.
+//! An owner acquires an epoch by creating slot 0 of that epoch in a majority of the buckets. It then fills the
+//! following slots in order, each only after a majority has stored the previous one.
+//!
+//! The next owner *seals* the epoch: it creates a fence (an empty object) in the first slot that is free in a majority.
+//! Any two majorities intersect, so nothing was or ever will be committed from that slot on. An object found in even
+//! one bucket may have been committed, so it is treated as committed.
+//!
+//! Fences and slot 0 are never deleted, because a paused owner may resume at any time. See ADR 0031.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +29,7 @@ pub(super) struct Slots {
     folder: String,
 }
 
-/// By bucket, of those that have answered: the size of each object.
+/// The size in bytes of each slot's object, for each bucket that responded to a listing.
 #[derive(Debug)]
 pub(super) struct Listed(BTreeMap<usize, BTreeMap<Slot, u64>>);
 
@@ -35,12 +39,12 @@ impl Listed {
         self.0.values().filter(|slots| slots.is_empty()).count()
     }
 
-    /// Slots in which an owner has stored something; the same may come several times.
+    /// Returns the slots that contain journal objects. A slot appears once for each bucket that has it.
     fn filled(&self) -> impl Iterator<Item = Slot> + '_ {
         self.0.keys().flat_map(|zone| self.filled_in(*zone))
     }
 
-    /// Those of the bucket at this position.
+    /// Returns the slots that contain journal objects in the bucket with index `zone`.
     pub(super) fn filled_in(&self, zone: usize) -> impl Iterator<Item = Slot> + '_ {
         let slots = self.0.get(&zone).into_iter().flatten();
         slots.filter(|(slot, bytes)| slot.number > 0 && **bytes > 0).map(|(slot, _)| *slot)
@@ -50,7 +54,7 @@ impl Listed {
         self.0.values().filter_map(|slots| slots.get(&slot).copied()).max().unwrap_or(0)
     }
 
-    /// Buckets that have nothing there.
+    /// Returns the indexes of the buckets that have no object in `slot`.
     pub(super) fn lacking(&self, slot: Slot) -> Vec<usize> {
         self.0.iter().filter(|(_, slots)| !slots.contains_key(&slot)).map(|(at, _)| *at).collect()
     }
@@ -73,7 +77,7 @@ impl Slots {
         format!("{}/{epoch:08x}-{number:016x}", self.folder)
     }
 
-    /// What most buckets have, at least.
+    /// Lists the slots in at least a majority of the buckets.
     pub(super) async fn list(&self) -> Result<Listed, Failure> {
         let list = |bucket: Bucket| {
             let folder = self.folder.clone();
@@ -85,13 +89,13 @@ impl Slots {
         self.ask(self.buckets().len(), list).await.map(Listed)
     }
 
-    /// Gets an epoch behind all that are listed, and behind `known`.
+    /// Acquires an epoch that is greater than every listed epoch and than `known`.
     pub(super) async fn claim(&self, listed: &Listed, known: u64, nonce: u64) -> Result<u64, Failure> {
         let epoch = listed.all().map(|(slot, _)| slot.epoch).fold(known, u64::max) + 1;
         self.fill(Slot { epoch, number: 0 }, nonce.to_le_bytes().to_vec().into()).await.map(|()| epoch)
     }
 
-    /// Puts an object into most buckets.
+    /// Stores an object in a majority of the buckets.
     pub(super) async fn fill(&self, slot: Slot, object: Bytes) -> Result<(), Failure> {
         self.zones.create(&[(self.name(slot), object)]).await.map_err(|failure| match failure {
             Failure::Lost(_) => self.taken_over(),
@@ -99,7 +103,7 @@ impl Slots {
         })
     }
 
-    /// Makes sure that most buckets have no fence there.
+    /// Checks that a majority of the buckets has no fence in `slot`.
     pub(super) async fn find_free(&self, slot: Slot) -> Result<(), Failure> {
         let is_free = |bucket: Bucket| {
             let name = self.name(slot);
@@ -114,8 +118,10 @@ impl Slots {
         if self.ask(0, is_free).await?.values().all(|is_free| *is_free) { Ok(()) } else { Err(self.taken_over()) }
     }
 
-    /// Seals the epochs before `ours`, down to the first that has an object: its owner has sealed those before it. Returns the last object of that,
-    /// and what the buckets have now.
+    /// Seals the epochs before `ours`, newest first, and stops at the first epoch that has an object. The owner of that
+    /// epoch has already sealed all older ones.
+    ///
+    /// Returns the last object of that epoch and a fresh listing.
     pub(super) async fn seal(&self, listed: &Listed, ours: u64) -> Result<(Option<Contents>, Listed), Failure> {
         let (mut fences, mut last) = (BTreeMap::new(), None);
         for epoch in (1..ours).rev() {
@@ -126,19 +132,20 @@ impl Slots {
                 break;
             }
         }
-        // A list may be so old that its last object has been deleted since: then the fence is in nobody's way.
+        // The listing may have been so stale that its last object has since been deleted. The fence is then behind the
+        // owner and does not stop it.
         let listed = self.list().await?;
         if listed.filled().any(|slot| fences.get(&slot.epoch).is_some_and(|fence| slot.number > *fence)) {
-            return Err(Failure::NotNow(format!("{}: its owner has gone on meanwhile", self.folder)));
+            return Err(Failure::NotNow(format!("{}: the previous owner kept writing during the takeover", self.folder)));
         }
         Ok((last, listed))
     }
 
-    /// Returns the highest slot that it has put a fence in, and the last object.
+    /// Seals one epoch. Returns the highest slot number that was fenced, and the epoch's last object.
     async fn seal_one(&self, listed: &Listed, epoch: u64) -> Result<(u64, Option<Contents>), Failure> {
         let heard = listed.0.len();
         let filled = listed.filled().filter(|slot| slot.epoch == epoch).map(|slot| slot.number).max();
-        // An owner that is still writing is overtaken.
+        // Skip ahead with a growing stride to overtake an owner that is still writing.
         let (mut fence, mut stride) = (filled.unwrap_or(0) + 1, 1);
         while self.fence(Slot { epoch, number: fence }, heard).await?.is_some() {
             fence += stride;
@@ -146,7 +153,7 @@ impl Slots {
         }
         for number in (1..fence).rev() {
             if fence - number > 2 * STRIDE_MAX {
-                return Err(Failure::NotNow(format!("{}: its last objects are gone meanwhile", self.folder)));
+                return Err(Failure::NotNow(format!("{}: the latest journal objects were deleted during the takeover", self.folder)));
             }
             if let Some(last) = self.fence(Slot { epoch, number }, heard).await? {
                 return Ok((fence, Some(last)));
@@ -155,7 +162,8 @@ impl Slots {
         Ok((fence, None))
     }
 
-    /// Puts a fence into a slot. Returns what a bucket has there instead; `None` when most have the fence.
+    /// Tries to put a fence into a slot. Returns the journal object if any bucket has one there, or `None` if a
+    /// majority has the fence.
     async fn fence(&self, slot: Slot, heard: usize) -> Result<Option<Contents>, Failure> {
         let put = |bucket: Bucket| {
             let name = self.name(slot);
@@ -163,7 +171,7 @@ impl Slots {
                 if bucket.put_new(&name, Bytes::new()).await? == Name::Free {
                     return Ok(Bytes::new());
                 }
-                // If it is not there, another create of it is under way.
+                // If the object is missing, a concurrent PUT is still in progress.
                 bucket.whole(&name).await.map_err(|failure| Failure::NotNow(failure.to_string()))
             }
         };
@@ -174,14 +182,15 @@ impl Slots {
         }
     }
 
-    /// An object that was committed. Buckets that lack it get it: the next one that is lost may be another.
+    /// Reads a committed object, with read repair: the object is copied to the buckets that lack it, because a
+    /// different bucket may be lost next.
     pub(super) async fn read(&self, slot: Slot, lacking: &[usize]) -> Result<Contents, Failure> {
         let name = self.name(slot);
         let mut reads = JoinSet::new();
         let mut buckets = self.buckets().iter().enumerate().filter(|(at, _)| !lacking.contains(at));
         let mut failed = Failure::Lost(format!("{name} is missing"));
         loop {
-            // The next bucket is asked when this one fails, or hangs.
+            // Try the next bucket if this one fails or stalls.
             let has_next = buckets.next().is_some_and(|(_, bucket)| {
                 let (bucket, name) = (bucket.clone(), name.clone());
                 reads.spawn(async move { bucket.whole(&name).await });
@@ -200,7 +209,7 @@ impl Slots {
                         continue;
                     };
                     for at in lacking {
-                        // It is no worse off without.
+                        // The repair is best effort.
                         let _ = tokio::time::timeout(GRACE, self.buckets()[*at].put_new(&name, object.clone())).await;
                     }
                     return Ok(contents);
@@ -211,8 +220,10 @@ impl Slots {
         }
     }
 
-    /// Asks all buckets, and returns the answers of most at least. For so many it waits a little longer: a bucket that has lost all its objects
-    /// answers as well, and must not outvote the only one that has something.
+    /// Sends a request to every bucket and returns the responses of at least a majority.
+    ///
+    /// Waits up to [`GRACE`] longer to collect `preferred_count` responses. A bucket that has lost all of its objects
+    /// also responds, and it must not outvote the only bucket that has an object.
     async fn ask<T: Send + 'static, F: Future<Output = Result<T, Failure>> + Send + 'static>(
         &self,
         wanted: usize,
@@ -223,7 +234,7 @@ impl Slots {
             let asked = each(bucket.clone());
             asks.spawn(async move { asked.await.map(|answer| (at, answer)) });
         }
-        let (mut answers, mut failed) = (BTreeMap::new(), Failure::NotNow("no bucket has answered".to_owned()));
+        let (mut answers, mut failed) = (BTreeMap::new(), Failure::NotNow("no bucket responded".to_owned()));
         while 2 * answers.len() <= self.buckets().len() {
             match asks.join_next().await {
                 Some(Ok(Ok((at, answer)))) => drop(answers.insert(at, answer)),
@@ -242,24 +253,24 @@ impl Slots {
     }
 
     fn taken_over(&self) -> Failure {
-        Failure::Lost(format!("{}: another node has taken it over", self.folder))
+        Failure::Lost(format!("{}: another node has taken over the journal", self.folder))
     }
 
     fn damaged(&self, slot: Slot) -> Failure {
-        Failure::Lost(format!("{} is damaged, or of a newer version", self.name(slot)))
+        Failure::Lost(format!("{} is corrupt or was written by a newer version", self.name(slot)))
     }
 }
 
 fn slot_of(name: &str) -> Option<Slot> {
     let (epoch, number) = name.split_once('-')?;
-    // Nobody gets so far, and nothing that is added to them overflows.
+    // Real numbers never reach this bound, and it keeps later additions from overflowing.
     let parsed = |digits| u64::from_str_radix(digits, 16).ok().filter(|number| *number < 1 << 62);
     Some(Slot { epoch: parsed(epoch)?, number: parsed(number)? })
 }
 
-/// Slots that are passed over at once to get ahead of an owner.
+/// Maximum number of slots skipped in one step while overtaking an owner.
 const STRIDE_MAX: u64 = 16;
-/// How long the last bucket is waited for.
+/// Time to wait for the remaining bucket after a majority has responded.
 const GRACE: Duration = Duration::from_secs(1);
-/// After so long an object is asked of another bucket as well.
+/// Delay after which a read is also sent to another bucket.
 const HEDGE: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! Owners that come and go, sleep and overlap, over buckets on a bad day.
+//! Journal tests with successive, paused and concurrent owners over faulty buckets.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ impl Sky {
         Ok((Journal::open(Arc::new(place), dir.path(), nonce).await?, dir))
     }
 
-    /// With a file `log` of 8 bytes that begins so.
+    /// Creates a journal with one 8-byte file, `log`, that contains "h" followed by `first`.
     async fn begun(zones_count: usize, first: &'static str) -> (Self, Journal) {
         let sky = Self::new(zones_count);
         let (mut journal, _) = sky.open(1).await.unwrap();
@@ -45,7 +45,7 @@ impl Sky {
         fs::read_to_string(dir.path().join("log")).unwrap().trim_end_matches('\0').to_owned()
     }
 
-    /// Each bucket is so from now on.
+    /// Sets a permanent fault for each bucket.
     fn is(&self, faults: [Fault; 3]) {
         self.zones.iter().zip(faults).for_each(|((weather, _), fault)| weather.always(fault));
     }
@@ -57,7 +57,7 @@ async fn whoever_had_it_before_commits_nothing_more_and_finds_that_out() {
         let (sky, mut zombie) = Sky::begun(zones_count, "a").await;
         assert_eq!(zombie.confirm().await, Ok(()));
         assert_eq!(sky.found(2).await, "ha");
-        assert!(matches!(zombie.confirm().await, Err(Failure::Lost(why)) if why.contains("taken it over")));
+        assert!(matches!(zombie.confirm().await, Err(Failure::Lost(why)) if why.contains("taken over the journal")));
         zombie.write("log".into(), 2, "b".into());
         assert!(matches!(zombie.commit().await, Err(Failure::Lost(_))));
         assert_eq!(sky.found(3).await, "ha");
@@ -135,7 +135,7 @@ async fn damage_is_made_up_for_by_another_bucket_or_refused() {
     assert_eq!(sky.found(2).await, "ha");
     let (sky, _) = Sky::begun(1, "a").await;
     sky.zones[0].0.always(Fault::Garbled);
-    assert!(matches!(sky.open(2).await, Err(Failure::Lost(why)) if why.contains("is damaged")));
+    assert!(matches!(sky.open(2).await, Err(Failure::Lost(why)) if why.contains("is corrupt")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,10 +159,10 @@ async fn whole_files_come_back_and_what_nobody_needs_is_deleted() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(sky.home.sizes("journal/class/files").await.unwrap().len(), 2);
     let left = sky.zones[0].1.sizes("journal/class").await.unwrap();
-    assert_eq!(left.iter().filter(|(_, bytes)| *bytes > 8).count(), 1, "beside claims and fences: {left:?}");
+    assert_eq!(left.iter().filter(|(_, bytes)| *bytes > 8).count(), 1, "excluding claims and fences: {left:?}");
 }
 
-/// What owners were told, by the number of the entry: whose it is.
+/// The acknowledged commits: the owner that wrote each entry number.
 #[derive(Default)]
 struct Told {
     entries: BTreeMap<u64, u8>,
@@ -170,7 +170,8 @@ struct Told {
     epoch: u64,
 }
 
-/// Opens the journal, holds it against all that was committed before, and adds entries of a byte: four to a file, of which three are kept.
+/// Opens the journal, checks it against all earlier commits, and appends one-byte entries. Each file has four entries,
+/// and the last three files are retained.
 async fn own(sky: &Sky, told: &RefCell<Told>, me: u8, entries_count: u64) -> Result<(), Failure> {
     let before = told.borrow().entries.clone();
     let (mut journal, dir) = sky.open(me.into()).await?;
@@ -181,7 +182,7 @@ async fn own(sky: &Sky, told: &RefCell<Told>, me: u8, entries_count: u64) -> Res
     }
     let next = found.last_key_value().map_or(0, |(last, _)| last + 1);
     for (number, owner) in before.iter().filter(|(number, _)| **number + 8 >= next) {
-        assert_eq!(found.get(number), Some(owner), "entry {number}, as owner {me} finds it");
+        assert_eq!(found.get(number), Some(owner), "entry {number}, as recovered by owner {me}");
     }
     for number in next..next + entries_count {
         if number % 4 == 0 {
@@ -195,7 +196,7 @@ async fn own(sky: &Sky, told: &RefCell<Told>, me: u8, entries_count: u64) -> Res
         told.borrow_mut().epoch = epoch;
         if number % 5 == 0 {
             journal.confirm().await?;
-            assert_eq!(epoch, journal.next.epoch, "it is confirmed to one whose successor has committed");
+            assert_eq!(epoch, journal.next.epoch, "ownership was confirmed although a successor has committed");
         }
     }
     Ok(())
@@ -213,7 +214,7 @@ async fn owners_that_overlap_in_a_storm_lose_nothing_and_commit_nothing_twice() 
                 let (sky, told) = (Rc::clone(&sky), Rc::clone(&told));
                 spawn_local(async move {
                     sleep(Duration::from_millis(u64::from(me).pow(2) * (seed % 50) * 20)).await;
-                    // Most are fenced out, and one that hangs is given up.
+                    // Most owners get fenced. A stalled owner is abandoned.
                     let _ = tokio::time::timeout(Duration::from_secs(600), own(&sky, &told, me, 60)).await;
                 })
             };

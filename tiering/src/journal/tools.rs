@@ -1,4 +1,4 @@
-//! What an operator does with a journal that no server has: proves it, or puts another in its place.
+//! Offline administration of journals: verification and reset. No server may have the journal open.
 
 use std::sync::Arc;
 
@@ -9,36 +9,40 @@ use crate::create::Sink as _;
 use crate::find::Failure;
 
 impl Journal {
-    /// A journal without files, that takes the place of whatever is there with its first commit. All that was there is lost then.
+    /// Creates an empty journal that replaces the existing one at its first commit. All previous contents are then
+    /// lost.
     ///
     /// # Errors
-    /// When too few buckets answer, or somebody is taking it over.
+    ///
+    /// Fails if too few buckets respond or another node is taking over the journal.
     pub async fn anew(place: Arc<Place>, nonce: u64) -> Result<Self, Failure> {
         let listed = place.slots.list().await?;
-        // The zones may be new ones, and know nothing of the epochs that whole files are named by.
+        // The zone buckets may be new, in which case only the blob names reveal which epochs were used.
         let parts = place.home.sizes(&place.blobs()).await?;
         let epochs = parts.iter().filter_map(|(name, _)| u32::from_str_radix(name.split('-').next()?, 16).ok());
         let epoch = place.slots.claim(&listed, epochs.max().unwrap_or(0).into(), nonce).await?;
         match place.slots.seal(&listed, epoch).await {
-            // It is damaged: no owner goes on with that.
+            // A corrupt journal need not be sealed, because no owner can continue from it.
             Ok(_) | Err(Failure::Lost(_)) => Ok(Self::at(place, Contents::default(), Slot::first(epoch))),
             Err(failure @ Failure::NotNow(_)) => Err(failure),
         }
     }
 }
 
-/// What the journals are called of which a bucket has anything.
+/// Lists the names of the journals that have objects in a bucket.
 ///
 /// # Errors
-/// When the bucket does not answer.
+///
+/// Fails if the bucket is unavailable.
 pub async fn names(bucket: &Bucket) -> Result<Vec<String>, Failure> {
     bucket.folders(JOURNALS).await
 }
 
-/// The objects of these journals in a bucket that have a checksum, with their sizes.
+/// Lists the name and size in bytes of each checksummed object of the given journals.
 ///
 /// # Errors
-/// When the bucket does not answer.
+///
+/// Fails if the bucket is unavailable.
 pub async fn objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Result<Vec<(String, u64)>, Failure> {
     let mut objects = Vec::new();
     for folder in names.flat_map(|name| [format!("{JOURNALS}/{name}"), format!("{JOURNALS}/{name}/files")]) {
@@ -49,14 +53,16 @@ pub async fn objects(bucket: &Bucket, names: impl Iterator<Item = &str>) -> Resu
     Ok(objects)
 }
 
-/// Holds one of them against its checksum. One that is gone was needed no more.
+/// Verifies the checksum of a journal object. A missing object passes, because objects are deleted once they are no
+/// longer needed.
 ///
 /// # Errors
-/// When it is damaged, or the bucket does not answer.
+///
+/// Fails if the object is corrupt or the bucket is unavailable.
 pub async fn prove(bucket: &Bucket, name: &str) -> Result<(), Failure> {
     match bucket.whole(name).await {
         Ok(object) if object.is_empty() || unsealed(&object).is_some() => Ok(()),
-        Ok(_) => Err(Failure::Lost(format!("{name} is damaged"))),
+        Ok(_) => Err(Failure::Lost(format!("{name} is corrupt"))),
         Err(Failure::Lost(_)) => Ok(()),
         Err(failure @ Failure::NotNow(_)) => Err(failure),
     }

@@ -1,7 +1,8 @@
-//! The shard of a class from its recovery to its end, and what is done with its effects.
+//! One incarnation of a storage-class shard, from recovery until it closes, and the execution of its effects.
 //!
-//! Its files are copies, for reads and for making chunks: no answer waits for a disk, and a next life begins without them. What another driver makes
-//! durable by a sync, this one gives to the journal. Whatever fails ends the life, and not the process.
+//! The local files are only copies, used for reads and for building chunks. No reply waits for a local disk, and the
+//! next incarnation starts without them. Where other drivers sync a file, this driver commits the change to the
+//! journal. A failure closes the incarnation but does not stop the process.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -37,43 +38,43 @@ pub(super) struct Life {
     shard: Shard,
     effects: Effects,
     journal: Journal,
-    /// What the journal has done.
+    /// Results of journal operations.
     heard: Arc<SegQueue<Result<Heard, String>>>,
-    /// Its own, for tables and the tier: a later life hears nothing of what this one has begun.
+    /// A private inbox for table and tier results, so that a later incarnation never receives results of this one.
     inbox: Arc<Inbox>,
     tier: (TierDesk, ShardId),
     throttle: Throttle,
     files: SegmentFiles,
     segment_bytes: u64,
     tables: TableMaker,
-    /// What the job of the tables that is under way changes when it has ended well.
+    /// File changes to commit if the current table job succeeds.
     table_changes: Vec<FileChange>,
     checkpoint: Option<File>,
     timer_at_us: Option<u64>,
-    /// Its term is durable, and so no other life has it.
+    /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
     is_ready: bool,
     said: Vec<Said>,
     failed: Option<String>,
-    /// Last: it goes when nothing writes there any more.
+    /// Declared last so that the directory is removed after all of its writers are dropped.
     _dir: Scratch,
 }
 
-/// What a life has for others.
+/// An output that the owner of a [`ClassRunner`] must handle.
 pub(super) enum Said {
     Reply(ReplyTo, Reply),
-    /// For group 0.
+    /// A message for the metadata group.
     Group(GroupMessage),
-    /// See [`Life::confirm`].
+    /// See [`ClassRunner::check_ownership`].
     Confirmed,
 }
 
-#[expect(clippy::large_enum_variant, reason = "few are kept at a time")]
+#[expect(clippy::large_enum_variant, reason = "only a few are queued at a time")]
 enum Heard {
     Event(Event),
     Confirmed,
 }
 
-/// Tells a life what has become of something that it gave to the journal: that it has failed, if this is dropped before.
+/// Reports the result of a journal operation to the runner. Reports a failure if it is dropped without a result.
 struct Telling {
     heard: Arc<SegQueue<Result<Heard, String>>>,
     inbox: Arc<Inbox>,
@@ -88,26 +89,27 @@ impl Telling {
 
 impl Drop for Telling {
     fn drop(&mut self) {
-        self.heard.push(self.what.take().unwrap_or_else(|| Err("whoever has the journal gave it up".to_owned())));
+        self.heard.push(self.what.take().unwrap_or_else(|| Err("the journal dropped the operation before it completed".to_owned())));
         self.inbox.doorbell.ring();
     }
 }
 
-/// A directory that is removed with this.
+/// A directory that is removed on drop.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // What stays is removed at the next start.
+        // Any remaining files are removed at the next startup.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 impl Life {
-    /// Takes the journal over and recovers the shard from it, with its files in `dir`. `None` when there is no journal. Takes long.
+    /// Takes over the journal and recovers the shard from it, with local files in `dir`. Returns `None` if there is no
+    /// journal. Blocks, possibly for a long time.
     pub(super) fn open(room: &ClassRoom, dir: PathBuf, begin: Begin) -> Result<Option<Self>, String> {
         let (log, dir) = (LogDir::at(dir.clone()), Scratch(dir));
-        let failed = |error: io::Error| format!("{}: {error}", log.path().display());
+        let failed = |error: io::Error| format!("I/O error in {}: {error}", log.path().display());
         let made = || make_dir(log.path()).map(|()| log.path().to_owned()).map_err(failed);
         let Some(journal) = room.journals.open(room.group, begin, &made)? else { return Ok(None) };
         let segment_bytes = room.config.segment_bytes;
@@ -135,7 +137,7 @@ impl Life {
             effects: Effects::default(),
             journal,
             heard: Arc::default(),
-            tier: (room.seat.shared.tier.clone().expect("a class has a tier"), room.seat.shard),
+            tier: (room.seat.shared.tier.clone().expect("a storage class requires a tier"), room.seat.shard),
             throttle: room.seat.shared.throttle.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.to_write).map_err(failed)?,
             segment_bytes,
@@ -155,7 +157,7 @@ impl Life {
         self.shard.start(now, &mut self.effects);
     }
 
-    /// Whether it may be asked.
+    /// Returns whether the shard can accept requests.
     pub(super) const fn is_ready(&self) -> bool {
         self.is_ready
     }
@@ -174,7 +176,7 @@ impl Life {
 
     pub(super) fn stats(&self) -> ShardStats {
         let stats = self.shard.stats();
-        // Nothing is lost with this node, and nothing is here without buckets.
+        // Losing this node loses no data, and all data depends on the buckets.
         let only_bytes = if stats.streams_count > 0 { stats.segments_count * self.segment_bytes } else { 0 };
         ShardStats { tier_lacks_since_us: None, tier_only_bytes: stats.tier_only_bytes + only_bytes, ..stats }
     }
@@ -183,7 +185,7 @@ impl Life {
         self.shard.step(now, event, &mut self.effects);
     }
 
-    /// Tells the shard of all that has ended.
+    /// Delivers all completions to the shard, and fires its timer if that is due.
     pub(super) fn hear(&mut self, now: Now) {
         while let Some(heard) = self.heard.pop() {
             match heard {
@@ -206,18 +208,19 @@ impl Life {
         }
     }
 
-    /// Carries out all effects. Returns what is for others, and whether it can go on.
+    /// Ends the burst and executes all effects. Returns the outputs, and an error if the runner must be closed.
     pub(super) fn end_burst(&mut self, now: Now) -> (Vec<Said>, Result<(), String>) {
         self.step(now, Event::BurstEnd);
         let mut effects = std::mem::take(&mut self.effects);
-        // Behind a failure nothing is done: the journal must have no hole.
+        // Stop at the first failure, because the journal must not have gaps.
         let carried = effects.drain().try_for_each(|effect| self.carry(effect));
         self.effects = effects;
-        let carried = carried.map_err(|error| format!("{}: {error}", self.log().path().display()));
+        let carried = carried.map_err(|error| format!("I/O error in {}: {error}", self.log().path().display()));
         (std::mem::take(&mut self.said), self.failed.take().map_or(carried, Err))
     }
 
-    /// Asks whether the journal is still this life's; [`Said::Confirmed`] follows, or its end.
+    /// Checks that this incarnation still owns the journal. The result is [`RunnerOutput::OwnershipConfirmed`] or a
+    /// failure.
     pub(super) fn confirm(&self) {
         self.keep(Vec::new(), Heard::Confirmed);
     }
@@ -244,7 +247,7 @@ impl Life {
             Effect::Checkpoint(part) => self.write_checkpoint(part)?,
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),
             Effect::Publish(_) | Effect::PublishToken(_) | Effect::PublishLeader { .. } | Effect::SendPeer { .. } => {
-                unreachable!("a class has no metadata, and no other replica")
+                unreachable!("a storage-class shard has no metadata group and no peers")
             }
         }
         Ok(())
@@ -258,21 +261,21 @@ impl Life {
         self.heard.push(Ok(Heard::Event(event)));
     }
 
-    /// Gives changes to the journal. `then` is heard when they are durable.
+    /// Commits `changes` to the journal, and delivers `then` when they are durable.
     fn keep(&self, changes: Vec<FileChange>, then: Heard) {
         let telling = Telling { heard: Arc::clone(&self.heard), inbox: Arc::clone(&self.inbox), what: None };
         self.journal.change(changes, Box::new(move |kept| telling.tell(kept.map(|()| then))));
     }
 
-    /// On this thread: the kernel has it in memory, most of the time.
+    /// Reads synchronously, because the data is usually in the page cache.
     fn read(&mut self, id: LogReadId, from: ReadFrom, offset: u64, len: u32) {
         match self.files.for_read(from).map(|file| LogRead::new(id, file, offset, len).perform()) {
             Ok(Completion::Event(Event::LogRead { result: Err(ReadFailure::Device(why)), .. })) => {
-                // The buckets have it.
+                // Close the runner. The next incarnation restores the file from the buckets.
                 self.heard.push(Err(why));
             }
             Ok(Completion::Event(event)) => self.tell(event),
-            Ok(Completion::Ready(..) | Completion::Fatal(_)) => unreachable!("a read ends with an event"),
+            Ok(Completion::Ready(..) | Completion::Fatal(_)) => unreachable!("a read completes with an event"),
             Err(error) => self.tell(Event::LogRead { id, result: Err(ReadFailure::NotNow(error.to_string())) }),
         }
     }
@@ -293,12 +296,12 @@ impl Life {
         Ok(())
     }
 
-    /// One copy will do: buckets keep what they are given.
+    /// Writes one part of the checkpoint. A single copy suffices because object storage is durable.
     fn write_checkpoint(&mut self, part: CheckpointPart) -> io::Result<()> {
         let path = self.log().checkpoint(CheckpointCopy::First);
         match part {
             CheckpointPart::Begin => self.checkpoint = Some(make_file(&path)?),
-            CheckpointPart::Bytes(bytes) => self.checkpoint.as_ref().expect("it is begun").write_all(&bytes)?,
+            CheckpointPart::Bytes(bytes) => self.checkpoint.as_ref().expect("the checkpoint has been started").write_all(&bytes)?,
             CheckpointPart::Commit => {
                 self.checkpoint = None;
                 self.keep(vec![FileChange::Put(path)], Heard::Event(Event::CheckpointWritten));
@@ -336,7 +339,8 @@ impl Life {
     }
 }
 
-/// Opens or makes the file of a segment, with all its space: on a full file system in memory, to look at a hole of a mapped file ends the process.
+/// Opens or creates a segment file and allocates all of its space. On a full tmpfs, accessing a hole in a mapped file
+/// would kill the process.
 fn allocate(path: &Path, bytes: u64) -> io::Result<File> {
     let file = open_log_file(path, false, For::Making)?;
     fallocate(&file, FallocateFlags::empty(), 0, bytes)?;

@@ -1,4 +1,5 @@
-//! Which rows of a segment go into a chunk: those of one stream that is large there, or those of streams that are not.
+//! Selection of the rows for one chunk. A chunk holds either a single stream that is large in the segment, or several
+//! small streams.
 
 use std::collections::VecDeque;
 
@@ -8,26 +9,26 @@ use tiering::Packing;
 
 use crate::log::tier::Cut;
 
-/// The rows of a [`Cut`], in order.
+/// Yields the rows of one chunk of an [`UploadJob`], in key order.
 pub(super) struct Rows<'a, B> {
     cut: &'a Cut,
     packing: Packing,
-    /// `None` behind the last one.
+    /// The merged iterator over the tables, or `None` after the last row.
     union: Option<Union>,
     block: B,
     fetched: Option<(BlockAt, Block)>,
-    /// Those that were looked at before their turn.
+    /// Rows that were read ahead.
     seen: VecDeque<Row>,
-    /// The stream of the last one that was given out, and whether it is large.
+    /// The stream of the last yielded row, and whether that stream is large.
     stream: Option<(StreamId, bool)>,
-    /// Bytes of the frames of all those.
+    /// Total bytes of the frames of all yielded rows.
     bytes: usize,
-    /// The chunk ends before rows of the segment do.
+    /// True if the chunk has ended before the segment's last row.
     has_more: bool,
 }
 
 impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
-    /// Of the tables whose blocks `block` gives.
+    /// Returns a planner that reads table blocks through `block`.
     pub(super) fn new(cut: &'a Cut, packing: Packing, block: B) -> Self {
         let begin = cut.after.unwrap_or(Key { group: cut.group, ..Key::MIN });
         let union = Some(Union::from(cut.tables.iter().cloned(), &begin));
@@ -44,7 +45,7 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
         }
     }
 
-    /// The next ones, until their frames have so many bytes. None at the end of the chunk.
+    /// Returns the next rows, until their frames total `bytes`. The result is empty at the end of the chunk.
     pub(super) fn take(&mut self, bytes: usize) -> Result<Vec<Row>, String> {
         let (mut rows, end) = (Vec::new(), self.bytes + bytes);
         while self.bytes < end
@@ -55,12 +56,12 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
         Ok(rows)
     }
 
-    /// Whether they are of a large stream.
+    /// Returns whether the rows belong to a large stream.
     pub(super) fn are_large(&self) -> bool {
         self.stream.is_some_and(|(_, is_large)| is_large)
     }
 
-    /// Whether another chunk has to follow.
+    /// Returns whether another chunk must follow.
     pub(super) const fn has_more(&self) -> bool {
         self.has_more
     }
@@ -87,9 +88,10 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
         Ok(Some(row))
     }
 
-    /// Whether the stream of the row that came last has so much from there on, or has filled the chunk before this one.
+    /// Returns whether the stream of `first` is large: it has enough bytes from that row on, or it filled the previous
+    /// chunk.
     fn is_large(&mut self, first: &Row) -> Result<bool, String> {
-        assert!(self.seen.is_empty(), "nobody looks beyond the first row of the next stream");
+        assert!(self.seen.is_empty(), "the lookahead never passes the first row of the next stream");
         if self.cut.after.is_some_and(|after| after.stream == first.key.stream) {
             return Ok(true);
         }
@@ -118,7 +120,7 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
             match rows.step(has, wants, &mut LOOKS.clone()) {
                 Step::Need(at) => {
                     let table = cut.tables.iter().find(|table| table.info().id == at.table);
-                    *fetched = Some((at, block(table.expect("it asks for its own tables"), at)?));
+                    *fetched = Some((at, block(table.expect("the iterator reads only its own tables"), at)?));
                 }
                 Step::Paused => {}
                 Step::Found(row) if row.key.group == cut.group => return Ok(Some(row)),
@@ -129,5 +131,5 @@ impl<'a, B: FnMut(&Table, BlockAt) -> Result<Block, String>> Rows<'a, B> {
     }
 }
 
-/// Rows between two looks at what was found.
+/// Maximum rows that the table iterator examines per step.
 const LOOKS: u32 = 4096;

@@ -1,5 +1,7 @@
-//! Frames of many streams out of one pass over their part of the log. Row by row it would be gone through once for each stream that has something among
-//! the others, and in no order: a thousand streams with small appends came to the tier slower than they were written.
+//! Single-pass gathering of the frames of many small streams.
+//!
+//! Reading row by row would scan the same range once for each interleaved stream, in random order. With a thousand
+//! streams of small appends, that made uploads slower than the appends.
 
 use std::ops::Range;
 
@@ -13,12 +15,12 @@ use crate::log::tier::{Cut, Piece};
 use crate::read::walk::{Step, Walk};
 use crate::read::whole::whole_row;
 
-/// Proved frames by stream and by where they lie in the segment. What is damaged is missing.
+/// Verified frames, sorted by stream and then by offset in the segment. Corrupt frames are omitted.
 #[derive(Debug, Default)]
 pub(super) struct Sorted(Vec<(u64, FrameHeader, Bytes)>);
 
 impl Sorted {
-    /// Those in the spans of these rows, which are in order. See [`Cut::perform`] for `log`.
+    /// Reads the frames in the spans of `rows`, which must be in key order. See [`UploadJob::perform`] for `log`.
     pub(super) fn of(
         cut: &Cut,
         rows: &[Row],
@@ -41,7 +43,7 @@ impl Sorted {
                     Walk::new(piece.clone(), at, within, true, (cut.group, first.key.stream)).up_to(last.key.stream);
                 while let Step::Frame(header, payload) = walk.step(&mut u32::MAX.clone()) {
                     let offset = walk.place().0 - base.0 - header.frame_bytes() as u64;
-                    // A copy: the piece is mostly of others.
+                    // Copy the payload, because most of the buffer belongs to other streams.
                     frames.extend(is_wanted(header.stream).then(|| (offset, header, Bytes::copy_from_slice(&payload))));
                 }
             }
@@ -50,7 +52,7 @@ impl Sorted {
         Ok(Self(frames))
     }
 
-    /// The frames of a row, if all of them are here.
+    /// Returns the frames of a row, or `None` if any is missing.
     pub(super) fn frames_of(&self, row: &Row) -> Option<Vec<(FrameHeader, Bytes)>> {
         let span = span_of(row);
         let at =
@@ -62,12 +64,12 @@ impl Sorted {
     }
 }
 
-/// Where in its segment a row's frames are, among others.
+/// Returns the range of the segment that contains a row's frames, interleaved with other frames.
 pub(super) const fn span_of(row: &Row) -> Range<u64> {
     row.place.offset..row.place.offset + row.span_bytes as u64
 }
 
-/// What the spans of rows cover, in order and each part once. Every part begins and ends with a frame.
+/// Returns the ranges that the rows span, sorted and without overlap. Every range starts and ends at a frame boundary.
 fn apart(rows: &[Row]) -> Vec<Range<u64>> {
     let mut spans: Vec<_> = rows.iter().map(span_of).collect();
     spans.sort_unstable_by_key(|span| span.start);
@@ -80,7 +82,7 @@ fn apart(rows: &[Row]) -> Vec<Range<u64>> {
     spans
 }
 
-/// Read at once, unless one span is longer. An append may have to wait for so much at the device.
+/// Maximum size of one read, unless a single span is larger. An append may queue behind this many bytes at the device.
 const PIECE_BYTES: u64 = 256 << 10;
-/// Spans closer together than this are read as one.
+/// Spans that are at most this many bytes apart are combined into one read.
 const GAP_BYTES: u64 = 64 << 10;

@@ -100,7 +100,7 @@ impl Response {
         Some((at, rest, ReadLimits { count, batches, by_age: true, ..ReadLimits::default() }))
     }
 
-    /// Returns what a part still lacks of its range.
+    /// Returns the remainder of a part's range.
     pub(super) fn rest(&self, at: usize) -> RecordRange {
         RecordRange { from: self.parts[at].reached.seq_num, ..self.parts[at].range }
     }

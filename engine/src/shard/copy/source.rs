@@ -58,7 +58,7 @@ impl Source {
 }
 
 impl Shard {
-    /// Another replica asks for something, or has answered.
+    /// Handles a snapshot request or response from another replica.
     pub(crate) fn copy_said(
         &mut self,
         now: Now,
@@ -83,7 +83,7 @@ impl Shard {
             }
             Copy::WantsRows(_) | Copy::FetchRanges(_) | Copy::WantsRecords(..) | Copy::WantsPlaces(..) => {}
             Copy::Rows { .. } | Copy::Records(..) | Copy::Ranges { .. } if self.peers.copies.is_of(at) => {
-                // What comes late, or twice, is none that is waited for.
+                // Late and duplicate responses are ignored.
                 let _ = self.copy_came(now, from, (copy, frames), effects);
             }
             Copy::Rows { .. } | Copy::Records(..) | Copy::Ranges { .. } => {}
@@ -96,7 +96,7 @@ impl Shard {
         }
         self.peers.copies.source.heads.remove(&(to, at));
         let Some((rows, next)) = self.rows_from(at, &from) else { return };
-        // The group's row tells the receiver in which term the rows were read.
+        // The group's row carries the term in which the rows were read.
         let mut head = Pieces::default();
         head.push(PieceKind::Group, self.group_row(&self.state.groups[at]).encode());
         let pieces = [head.finish(), rows].concat().into();
@@ -106,8 +106,8 @@ impl Shard {
 
     /// Sends the group's row with a page of its chunk list, or with the whole list for [`Cursor::Start`].
     fn send_head(&mut self, to: ReplicaId, at: usize, from: Cursor, effects: &mut Effects) {
-        // A leader goes on behind what it knows to be there, and never back: the copy must not end before that. The leader itself has
-        // applied more, or nothing would have to be copied.
+        // A leader never moves a follower's match index back, so the snapshot must not end before it. Only the leader
+        // is certain to have applied more than that, or no snapshot would be needed.
         let group = &self.state.groups[at];
         if !group.replica.is_leader() {
             return;
@@ -142,8 +142,8 @@ impl Shard {
         self.tell(to, at, Copy::Rows { from, next: Some(next), applied_index, pieces }, Vec::new(), effects);
     }
 
-    /// What a group agrees on, from here on: some pieces, and where they go on. `None` where the group has nothing of the kind.
-    /// The chunk list is not included.
+    /// Encodes a page of the group's applied state, excluding the chunk list, and returns it with the next cursor.
+    /// Returns `None` if the cursor does not apply to this group.
     pub(crate) fn rows_from(&mut self, at: usize, from: &Cursor) -> Option<(Bytes, Option<Cursor>)> {
         let is_metadata = self.state.groups[at].id == GroupId::METADATA;
         let mut file = Pieces::default();
@@ -238,7 +238,7 @@ impl Shard {
         let target = Target {
             group: group.id,
             basin_id: stream.basin,
-            // Only said in messages to people, and nobody sees those.
+            // The name appears only in error messages, which are discarded.
             basin: BasinName::try_from("of-another-replica").expect("a valid name"),
             stream: stream.name.clone(),
             incarnation: Some(range.stream),
@@ -278,7 +278,7 @@ impl Shard {
         true
     }
 
-    /// Whether an answer is for another replica.
+    /// Returns true if a reply belongs to a read on behalf of another replica.
     pub(crate) const fn is_for_copy(to: ReplyTo) -> bool {
         to.front == COPIES
     }
@@ -301,14 +301,14 @@ const fn read_of(target: Target, from: u64, limits: ReadLimits) -> Read {
     }
 }
 
-/// A frame that holds the place of a row whose records are in the tier.
+/// Returns a placeholder frame for a row whose records are in the tier.
 fn place_in_tier((group, stream): (GroupId, StreamId), row: &IndexEntry, end: Position) -> FrameHeader {
     let first = Position { seq_num: row.first_seq_num, timestamp: row.first_timestamp };
     let header = FrameHeader::new(FrameKind::Moved, group).without_records(TIERED, stream, (first, end));
     FrameHeader { metered_bytes: row.metered_bytes, arrived_s: row.last_arrived_s, ..header }
 }
 
-/// Answers with this front are for other replicas.
+/// The pseudo worker ID that marks reads on behalf of other replicas.
 const COPIES: u16 = u16::MAX;
 /// Responses that are assembled at a time. Further requests are dropped, and their senders retry.
 const RESPONSES_MAX: usize = 16;

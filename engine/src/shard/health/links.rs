@@ -49,7 +49,8 @@ impl Links {
         }
     }
 
-    /// Makes `peer` prove itself again, starting at `from_us`, before it counts as steady.
+    /// Restarts the period for which `peer` must stay responsive before it counts as steady. The period starts at
+    /// `from_us`.
     pub(crate) fn back_off(&mut self, peer: ReplicaId, from_us: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
             link.steady_from_us = link.steady_from_us.max(from_us);
@@ -87,7 +88,7 @@ impl Links {
     }
 }
 
-/// Silence of this length is a broken link, and a health report of this age has expired.
+/// Silence of this length means a broken connection, and a health report of this age has expired.
 pub(super) const TIMEOUT_US: u64 = 1_500_000;
 /// Four heartbeats, or two health reports.
 const SILENCE_US_MAX: u64 = 500_000;

@@ -1,4 +1,5 @@
-//! Readers that wait at the end of a stream, and when they wait no more.
+//! Tailing reads: readers that wait at the tail of a stream until records arrive, the stream is deleted, or leadership
+//! changes.
 
 use model::mutation::{Mutation, planted};
 use model::{GroupId, StreamId};
@@ -52,7 +53,7 @@ impl Shard {
         self.waiters.add((target.group, place.1), Waiter { to, follow });
     }
 
-    /// A follow is not to be answered any more: whether it waits, or was woken and its records are being fetched.
+    /// Cancels a follow, whether it is still waiting or its records are already being fetched.
     pub(crate) fn cancel_follow(&mut self, to: ReplyTo) {
         if !Mutation::FollowNotCancelled.is_on() {
             self.waiters.cancel(to);
@@ -69,13 +70,13 @@ impl Shard {
         }
     }
 
-    /// The readers that wait on a stream that got records have their turn.
+    /// Queues the readers of a stream that has received records.
     pub(crate) fn wake(&mut self, stream: (GroupId, StreamId)) {
         let woken_max = planted!(usize::MAX, FollowerNotWoken => 1);
         self.woken.extend(self.waiters.take(stream).into_iter().take(woken_max));
     }
 
-    /// Serves readers that were woken, as far as a step may.
+    /// Serves woken readers within the step's budget.
     pub(crate) fn serve_woken(&mut self, now: Now, effects: &mut Effects) {
         while self.work.units() < WOKEN_WORK_MAX
             && let Some(Waiter { to, follow }) = self.woken.pop_front()
@@ -90,13 +91,13 @@ impl Shard {
         }
     }
 
-    /// Another node leads a group now, and those who wait here have their turn to hear of it. They would miss what is appended there, were this
-    /// node cut off or its log copied.
+    /// Wakes all readers of a group that this node no longer leads, so that they are redirected. They would miss new
+    /// records if this node were partitioned or installed a snapshot.
     pub(crate) fn send_readers_on(&mut self, group: GroupId) {
         self.woken.extend(self.waiters.take_group(group));
     }
 
-    /// Tells the readers that wait on a stream that it is being deleted.
+    /// Fails the readers that wait on a stream that is being deleted.
     pub(crate) fn close_readers(&mut self, stream: (GroupId, StreamId), effects: &mut Effects) {
         for Waiter { to, follow } in self.waiters.take(stream) {
             effects.reply(to, Reply::Failed(deleting(&follow.target)));
@@ -104,5 +105,5 @@ impl Shard {
     }
 }
 
-/// A woken reader more is served in a step that has had less work than this.
+/// A step serves another woken reader only while its work is below this.
 const WOKEN_WORK_MAX: u64 = 4_096;

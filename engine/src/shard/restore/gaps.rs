@@ -1,6 +1,8 @@
-//! Numbers that a restored log leaves out: they may have been given to records that are lost with the log before, and clients may know of them.
+//! Sequence number gaps in a restored log.
 //!
-//! Each stream gets a batch without records, in an entry of its group, so that all else goes on behind it as behind any other.
+//! The skipped numbers may have been assigned to records that were lost with the old log, and clients may have seen
+//! them. Each stream gets a batch without records in an entry of its group, so the gap needs no special handling
+//! afterwards.
 
 use std::sync::Arc;
 
@@ -18,18 +20,18 @@ use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, SegmentNo};
 use crate::shard::{EXTENT_BYTES_MIN, ShardConfig, segment_header};
 
-/// The beginning of a log, with nothing but such batches.
+/// Builds the start of a log that contains only gap batches.
 pub(super) struct Gaps {
     header: SegmentHeader,
     geometry: Geometry,
     pool: Arc<BufferPool>,
     at: LogEnd,
-    /// What each segment begins with.
+    /// The initial bytes of each segment.
     segments: Vec<(SegmentNo, Vec<u8>)>,
 }
 
 impl Gaps {
-    /// A log that begins with the segment that `at` begins.
+    /// Starts a log at `at`, which must be the start of a segment.
     pub(super) fn new(config: &ShardConfig, at: LogEnd) -> Self {
         let (header, geometry) = (segment_header(config), Geometry { segment_bytes: config.segment_bytes });
         let pool = BufferPool::new(EXTENT_BYTES_MIN, 1);
@@ -42,7 +44,7 @@ impl Gaps {
         self.segments.push((segment, SegmentHeader { segment, ..self.header }.encode().to_vec()));
     }
 
-    /// Leaves out these numbers of streams of a group, in the entries behind `index`.
+    /// Writes gaps for the streams of a group, in the entries after `index`.
     pub(super) fn put(&mut self, group: GroupId, (term, index): (u64, u64), gaps: &[(StreamId, Position, Position)]) {
         for (some, index) in gaps.chunks(GAPS_PER_EXTENT).zip(index + 1..) {
             let mut open = OpenExtent::new(&self.pool);
@@ -65,16 +67,16 @@ impl Gaps {
             self.at.end = self.geometry.start(next);
         }
         let (bytes, log) = open.seal(ExtentHeader::at(self.at, self.at.end, 0));
-        self.segments.last_mut().expect("one was begun").1.extend_from_slice(&bytes);
+        self.segments.last_mut().expect("a segment was started").1.extend_from_slice(&bytes);
         self.at = log;
     }
 
-    /// Its segments, each with how its file begins.
+    /// Returns the segments, each with the initial bytes of its file.
     pub(super) fn finish(self) -> Vec<(SegmentNo, Bytes)> {
         self.segments.into_iter().map(|(segment, bytes)| (segment, bytes.into())).collect()
     }
 }
 
-/// A megabyte of headers: they fit the smallest extent.
+/// This many frame headers take 1 MiB, which fits the smallest extent.
 const GAPS_PER_EXTENT: usize = 16_384;
 const _: () = assert!(GAPS_PER_EXTENT * 64 + 2 * BLOCK_BYTES < EXTENT_BYTES_MIN);

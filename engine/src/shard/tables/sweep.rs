@@ -1,5 +1,7 @@
-//! Sweeps: what is live in each segment, and how much is stored of each stream, counted by going through the rows of all tables.
-//! Also gathers the rows that the cleaner has asked for.
+//! The liveness scan: one pass over the rows of all tables.
+//!
+//! The scan counts the live data in each segment and the stored bytes of each stream. It also collects the rows that
+//! the log cleaner wants to relocate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,46 +17,49 @@ use crate::shard::append::full_bytes;
 use crate::shard::cleaner::{Gathering, Live};
 use crate::shard::read::Waiting;
 
-/// Goes through all rows once: what is live in each segment, and how much is stored of each stream.
+/// A liveness scan in progress.
 #[derive(Debug)]
 pub(super) struct Sweep {
     rows: Union,
-    /// Tables hold what is in segments up to here.
+    /// The last segment that the scanned tables cover.
     through: SegmentNo,
     ahead: BTreeMap<BlockAt, Block>,
     of: Option<Swept>,
     live: BTreeMap<SegmentNo, Live>,
-    /// Tables that are left out, since they are damaged, and the segments that they speak for: others may take their place before this ends.
+    /// The corrupt tables that are skipped. `unknown` has their segments, because the tables may be replaced before the
+    /// scan ends.
     without: BTreeSet<TableId>,
     unknown: BTreeSet<SegmentNo>,
-    /// What the cleaner wants.
+    /// The rows collected for the cleaner.
     gathered: Gathering,
-    /// [`Swept::ceiling`] of streams whose entries have gone into tables that it does not see.
+    /// The [`ScannedStream::ceiling`] of streams whose entries were flushed to tables that this scan does not cover.
     ceilings: BTreeMap<Whose, u64>,
-    /// See [`Tables::died`].
+    /// The dead bytes that triggered this scan. See [`Tables::record_dead`].
     pub(super) dead_bytes: u64,
-    /// See [`Tables::kept_bytes`].
+    /// See [`Tables::grace_bytes`].
     kept_bytes: u64,
     pub(super) is_waiting: bool,
 }
 
-/// The stream whose rows a sweep goes through.
+/// The stream whose rows are being scanned.
 #[derive(Debug, Clone, Copy)]
 struct Swept {
     whose: Whose,
-    /// Rows that end at or below are dead; all of them when the stream is gone.
+    /// Rows that end at or below this sequence number are dead. `None` if the stream is deleted, so that all rows are
+    /// dead.
     floor: Option<u64>,
     trim_point: u64,
-    /// Rows that begin here or above are not moved: a replica has forgotten their records, and gets them again in other pieces. Moved, one of them
-    /// would stand for a longer row with its key.
+    /// Rows that start at or above this sequence number are not relocated. The replica has discarded their records and
+    /// receives them again with different boundaries, so a relocated row could supersede a longer row with the same
+    /// key.
     ceiling: u64,
     metered_bytes: u64,
-    /// The last segment that something live of it is in.
+    /// The last segment with live rows of the stream.
     last: SegmentNo,
 }
 
 impl Sweep {
-    /// Entries of a stream leave memory, from this number on.
+    /// Records that a stream's entries from `first_hot` on are being flushed to a table that this scan does not cover.
     pub(super) fn misses(&mut self, whose: Whose, first_hot: u64) {
         if self.gathered.has_victims() && self.of.is_none_or(|of| of.whose < whose) {
             self.ceilings.entry(whose).or_insert(first_hot);
@@ -63,12 +68,12 @@ impl Sweep {
 }
 
 impl Shard {
-    /// Whether so much has died that it is worth to go through all rows.
+    /// Returns true if a liveness scan is due, because enough data has died or the cleaner needs rows.
     pub(super) fn wants_sweep(&self, now: Now) -> bool {
         let dead_bytes = self.tables.dead_bytes;
         let (began_us, ended_us) = self.tables.swept_us;
         let wants_rows = self.cleaner.wanted().is_some() || self.cleaner.has_damage();
-        // The longer one takes, the longer it is until the next.
+        // The pause between scans is proportional to their duration.
         if (dead_bytes == 0 && !wants_rows) || now.mono_us < ended_us + SWEEP_PAUSES * (ended_us - began_us) {
             return false;
         }
@@ -78,7 +83,8 @@ impl Shard {
             || now.mono_us >= ended_us + SWEEP_EVERY_US
     }
 
-    /// A stream is gone, and may come back in other pieces: none of its rows is moved that was gathered by now.
+    /// Discards the rows collected for the cleaner after a stream was purged. The stream may return with different row
+    /// boundaries.
     pub(crate) fn forget_gathered(&mut self, whose: Whose) {
         self.cleaner.forget(whose);
         if let Some(sweep) = &mut self.tables.sweep {
@@ -86,7 +92,7 @@ impl Shard {
         }
     }
 
-    /// Whether the log is short of room.
+    /// Returns true if the log is low on space.
     pub(crate) fn is_tight(&self) -> bool {
         let segment_bytes = self.geometry.segment_bytes;
         self.space.room_bytes(self.writer.end()) < full_bytes(segment_bytes) + TIGHT_SEGMENTS * segment_bytes
@@ -100,7 +106,7 @@ impl Shard {
         let damaged = without.iter().filter_map(|id| self.tables.set.table(*id)).flat_map(|table| table.files());
         let unknown = damaged.map(|tally| SegmentNo(tally.file.0)).collect();
         let tables = self.tables.set.manifest().tables().iter().filter(|info| !without.contains(&info.id));
-        let open = tables.map(|info| self.tables.set.table(info.id).cloned().expect("what is listed is open"));
+        let open = tables.map(|info| self.tables.set.table(info.id).cloned().expect("listed tables are open"));
         self.tables.sweep = Some(Box::new(Sweep {
             rows: Union::new(open),
             through: self.tables.left,
@@ -135,7 +141,7 @@ impl Shard {
                     return self.pause(effects);
                 }
                 Step::Need(at) => {
-                    let table = self.tables.set.table(at.table).expect("a table stays as long as it is read");
+                    let table = self.tables.set.table(at.table).expect("a table is kept while it is being read");
                     let blocks = (table.info().blocks_count - at.block).min(AHEAD_BLOCKS);
                     let offset = table.offset(at.block);
                     sweep.ahead.retain(|other, _| other.table != at.table);
@@ -187,17 +193,17 @@ impl Shard {
         }
     }
 
-    /// All rows of a stream were seen.
+    /// Finishes the current stream after all of its rows were scanned.
     fn swept_stream(&mut self, sweep: &mut Sweep) {
         let Some(Swept { whose, metered_bytes, last, .. }) = sweep.of.take() else { return };
         let Some(group) = self.state.group(whose.0) else { return };
         let catalog = &mut self.state.groups[group].agreed.catalog;
         let Some(stream) = catalog.get_mut(whose.1) else { return };
-        // A checkpoint from before a table was in force does not know what was moved to its segment.
+        // A checkpoint older than a table does not know about the rows relocated to that table's segment.
         if !Mutation::MovedForgotten.is_on() {
             stream.index.widen_cold(last);
         }
-        // What has left memory since is in none of the tables that were gone through.
+        // Recount only if the scanned tables cover all of the stream's flushed entries.
         if sweep.without.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= sweep.through) {
             let basin = stream.basin;
             let less = stream.index.recount_cold(metered_bytes);
@@ -218,7 +224,7 @@ impl Shard {
             self.cleaner.take(sweep.gathered);
         }
         if !sweep.without.is_empty() {
-            // Maybe they can be read the next time.
+            // The skipped tables may be readable next time.
             self.tables.leave_uncounted();
         }
         self.tables.damaged = sweep.without;
@@ -228,7 +234,7 @@ impl Shard {
         self.tables.is_untidy = true;
     }
 
-    /// Blocks that a sweep asked for have come.
+    /// Handles a completed read of table blocks for the scan.
     pub(crate) fn swept_blocks(
         &mut self,
         now: Now,
@@ -249,7 +255,7 @@ impl Shard {
             }
         }
         if blocks.is_empty() {
-            // Another attempt is made in a while.
+            // Abandon the scan and retry later.
             self.tables.sweep = None;
             self.tables.swept_us = (now.mono_us + RETRY_US, now.mono_us + RETRY_US);
             self.tables.died(dead_bytes);
@@ -264,7 +270,7 @@ impl Shard {
         self.sweep_on(now, effects);
     }
 
-    /// When a sweep is due that only waits for its time.
+    /// Returns the time of the next scan, if one is only waiting for its pause to end.
     pub(crate) fn next_sweep_us(&self) -> Option<u64> {
         let Tables { sweep, dead_bytes, swept_us, .. } = &self.tables;
         let (began_us, ended_us) = *swept_us;
@@ -274,12 +280,12 @@ impl Shard {
     }
 }
 
-/// Blocks that a sweep asks for at once, of one table.
+/// The number of blocks of one table that a scan reads at once.
 const AHEAD_BLOCKS: u32 = 16;
-/// A sweep is made when no more than this is left before appends are refused, and something has died: it takes a while, and a
-/// checkpoint has to follow.
+/// Space is low when fewer than this many segments remain before appends are rejected. Any dead data then triggers a
+/// scan, because the scan and the following checkpoint take a while.
 const TIGHT_SEGMENTS: u64 = 3;
-/// Between two sweeps so many times what the first one took.
+/// The pause after a scan, as a multiple of its duration.
 const SWEEP_PAUSES: u64 = 4;
-/// What has died is looked for this often in any case.
+/// The maximum interval between scans while there is dead data.
 const SWEEP_EVERY_US: u64 = 120_000_000;

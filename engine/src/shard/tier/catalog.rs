@@ -1,5 +1,7 @@
-//! Catalogs of the groups that are led here, in the tier: from them and the chunks a lost node, or all of a cluster, can be made again
-//! (`shard/restore.rs`). Each is written in parts while others go on, so that its rows are of different ages, as in a checkpoint.
+//! Catalog uploads: each leader periodically writes its group's applied state to the tier.
+//!
+//! A restore rebuilds a lost node or cluster from the catalogs and the chunks. A catalog is written in parts while
+//! appends continue, so like a checkpoint its rows are current to different entries.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +14,13 @@ use crate::format::peer::Cursor;
 use crate::shard::Shard;
 use crate::shard::work::BYTES;
 
-/// The writing of catalogs. One at a time.
+/// The state of catalog uploads. A shard writes one catalog at a time.
 #[derive(Debug, Default)]
 pub(super) struct Catalogs {
     writing: Option<Writing>,
-    /// By the position of the group: the entry that its last one was begun at, and when the next may be begun.
+    /// By group index: the entry at which the group's last catalog started, and the earliest time for the next.
     last: BTreeMap<usize, (u64, u64)>,
-    /// When to look again.
+    /// The time of the next check.
     at_us: u64,
 }
 
@@ -27,7 +29,7 @@ struct Writing {
     at: usize,
     term: u64,
     index: u64,
-    /// Where it goes on; `None` when its end is written.
+    /// The cursor of the next part, or `None` once the last part has been sent.
     next: Option<Cursor>,
     /// The chunk list as of `index`. It follows the group's row.
     chunks: ChunkListEncoder,
@@ -35,7 +37,7 @@ struct Writing {
 }
 
 impl Catalogs {
-    /// The last entry that the newest catalog of a group has all of; 0 when this node has written none.
+    /// Returns the last entry that a group's newest catalog fully reflects, or 0 if this node has written none.
     pub(super) fn index(&self, group: usize) -> u64 {
         self.last.get(&group).map_or(0, |(index, _)| *index)
     }
@@ -46,7 +48,7 @@ impl Catalogs {
 }
 
 impl Shard {
-    /// Begins the next catalog, when there is news.
+    /// Starts the next catalog upload if a group has changed.
     pub(super) fn mind_catalogs(&mut self, now: Now, effects: &mut Effects) {
         let catalogs = &mut self.tier.catalogs;
         if catalogs.writing.is_some() || now.mono_us < catalogs.at_us {
@@ -106,27 +108,27 @@ impl Shard {
         self.tier.catalogs.writing = Some(Writing { next, ..writing });
     }
 
-    /// A part was written, or could not be.
+    /// Handles the completion or failure of a catalog part.
     pub(super) fn catalog_written(&mut self, now: Now, result: Result<(), String>, effects: &mut Effects) {
         let Some(Writing { at, term, index, next, bytes, .. }) = &self.tier.catalogs.writing else { return };
         if result.is_ok() && next.is_some() && self.leads_in(*at, *term) {
             return self.write_catalog(effects);
         }
-        // A large one is not written all the time.
+        // Rate-limit large catalogs.
         let pause_us = self.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         self.tier.catalogs.last.insert(*at, (index, now.mono_us + pause_us));
         self.tier.catalogs.writing = None;
-        // The next group may have news as well.
+        // Another group may have changed too.
         self.tier.catalogs.at_us = now.mono_us + NEXT_US;
     }
 }
 
-/// How often somebody looks whether there is news.
+/// The interval between checks for changed groups.
 const LOOK_US: u64 = 1_000_000;
 /// The polling interval while a group that is led here has no catalog from this process.
 const FIRST_US: u64 = 50_000;
-/// Between the catalogs of two groups.
+/// The pause between the catalogs of two groups.
 const NEXT_US: u64 = 10_000;
-/// Of each group no more than this is written.
+/// The maximum catalog upload rate per group.
 const BYTES_PER_S: u64 = 1 << 20;

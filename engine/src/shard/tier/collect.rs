@@ -1,16 +1,19 @@
-//! Chunks that nobody needs any more, and objects that no group has in its list.
+//! Tier garbage collection: deletes chunks without live records, and orphans, which are objects in no group's chunk
+//! list.
 //!
 //! ```text
-//! each chunk: has one of its streams something in it? -> that one keeps it, until it has not
-//!             none has                                -> ChangeChunks, an entry of the group -> the object is deleted
-//! some contain deleted records (`purge.rs`)           -> the live records are rewritten (`merge.rs`)
-//! each group: old objects in the bucket that are in no list -> an empty ChangeChunks: this node still leads, and has all that was agreed
-//!             -> those that are in no list even then are deleted
+//! each chunk: a stream has live records in it -> remember that stream, and recheck once it has none
+//!             no stream has live records      -> ChangeChunks entry -> the object is deleted
+//!             some records are deleted        -> compaction rewrites the live records (see PurgeSchedule)
+//! each group: old objects in no chunk list    -> an empty ChangeChunks entry confirms leadership and an up-to-date list
+//!                                             -> the objects that are still unlisted are deleted
 //! ```
-//! An object goes only when a later catalog is written. An older one says that streams begin with records that were in it, and whoever made them again would
-//! miss these, and take nothing of what follows.
 //!
-//! An object is old when its leader has told the group of it long since, or never will: it has lost the lead, or its process is gone.
+//! An object is deleted only after a later catalog has been written. An older catalog shows streams starting with
+//! records in that object, so a restore from it would find a gap and drop everything after it.
+//!
+//! An object counts as old if its uploader recorded it in the group long ago, or never will because it lost leadership
+//! or its process ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,32 +28,32 @@ use crate::shard::tier::purge::{PurgeSchedule, Usage};
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
-/// How far the search for what may go has come.
+/// The progress of garbage collection.
 #[derive(Debug, Default)]
 pub(super) struct Garbage {
-    /// By chunk of a group: who has something in it.
+    /// For each chunk, by group index and ID, a stream known to have live records in it.
     keepers: BTreeMap<(usize, ChunkId), Keeper>,
-    /// The position of the group and, in its list, of the chunk that is next.
+    /// The next chunk to check, as group index and position in the chunk list.
     next: (usize, usize),
     asked: Option<Asked>,
-    /// Objects that are in no list any more, each with its group and the last entry that had to do with it.
+    /// Unlisted objects that await deletion, each batch with its group index and the last entry that involved it.
     dropped: Vec<(usize, u64, Vec<ChunkId>)>,
-    /// When to go on; 0 before the first look.
+    /// The time of the next step, or 0 before the first poll.
     at_us: u64,
     rounds: u32,
 }
 
-/// A stream that has something in a chunk.
+/// A stream with live records in a chunk.
 #[derive(Debug, Clone, Copy)]
 struct Keeper {
     stream: StreamId,
-    /// Up to this number.
+    /// The end sequence number of the stream's records in the chunk.
     end: u64,
     /// When the chunk is next checked for deleted records.
     purge: PurgeSchedule,
 }
 
-/// What is found out now, for a group that was led here in this term.
+/// The check in progress, with the group index and the term in which this node started it as leader.
 #[derive(Debug)]
 struct Asked {
     at: usize,
@@ -60,20 +63,20 @@ struct Asked {
 
 #[derive(Debug)]
 enum What {
-    /// Whether anybody has something in this chunk.
+    /// Searching this chunk's index for a stream with live records.
     Chunk(Chunk),
-    /// How much of this chunk is still live, as far as its index has been read.
+    /// Measuring the live part of this chunk, with the usage found so far.
     Needed(Chunk, Usage),
-    /// Which objects there are.
+    /// Listing the group's objects.
     Objects,
-    /// Which objects of a listing are orphans: those that are not checked yet, and the orphans found so far.
+    /// Checking a listing for orphans. Holds the unchecked objects and the orphans found so far.
     Listing(Vec<ChunkId>, Vec<ChunkId>),
-    /// Whether these may go: once this entry is applied.
+    /// Waiting for this entry to be applied before deleting these orphans.
     Strays(Vec<ChunkId>, u64),
 }
 
 impl Garbage {
-    /// Has objects of a group deleted once its catalog has all up to an entry.
+    /// Schedules objects for deletion once the group's catalog reflects entry `index`.
     pub(super) fn drop_objects(&mut self, group: usize, index: u64, objects: Vec<ChunkId>) {
         self.dropped.push((group, index, objects));
     }
@@ -92,7 +95,7 @@ impl Garbage {
 }
 
 impl Shard {
-    /// Goes on with the search, when its time has come.
+    /// Advances garbage collection if its next step is due.
     pub(super) fn collect_garbage(&mut self, now: Now, effects: &mut Effects) {
         self.delete_dropped(effects);
         if let Some(Asked { what: What::Strays(..), .. }) = self.tier.garbage.asked {
@@ -148,21 +151,21 @@ impl Shard {
         self.tier.garbage.at_us = now.mono_us + PAUSE_US;
     }
 
-    /// From where on a stream's records are needed, or somebody still reads them, if that is below a number.
+    /// Returns the first sequence number of a stream that is live or in its trim grace period, if that is below `end`.
     fn needed_from(&self, at: usize, stream: StreamId, end: u64) -> Option<u64> {
         let Group { id, agreed, .. } = &self.state.groups[at];
         let floor = self.trimmed.floor((*id, stream), agreed.catalog.get(stream)?.trim_point);
         (floor < end).then_some(floor)
     }
 
-    /// What was asked, if the group is still led here in the same term.
+    /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
     fn asked_of_garbage(&mut self, now: Now) -> Option<Asked> {
         self.tier.garbage.at_us = now.mono_us + PAUSE_US;
         let asked = self.tier.garbage.asked.take()?;
         self.leads_in(asked.at, asked.term).then_some(asked)
     }
 
-    /// These streams have something in the chunk that was asked about.
+    /// Handles a page of the streams that have records in the chunk being checked.
     pub(super) fn looked(&mut self, now: Now, result: Result<Looked, String>, effects: &mut Effects) {
         let Some(Asked { at, term, what }) = self.asked_of_garbage(now) else { return };
         let (chunk, needed) = match what {
@@ -178,7 +181,7 @@ impl Shard {
         if let Some(needed) = needed {
             return self.looked_whole(now, (at, term, chunk), needed, (&streams, has_more), effects);
         }
-        // The youngest: where streams come and go, it goes last.
+        // Remember the newest stream, which is likely to be deleted last.
         let keeper = streams.iter().rfind(|slice| self.needed_from(at, slice.stream, slice.end_seq_num).is_some());
         if let Some(Slice { stream, end_seq_num: end, .. }) = keeper {
             let first = Keeper { stream: *stream, end: *end, purge: PurgeSchedule::new(now) };
@@ -192,7 +195,7 @@ impl Shard {
             self.tier.garbage.asked = Some(Asked { at, term, what: What::Chunk(chunk) });
         } else if self.make_room(now, CONTROL_BYTES_MAX, effects) {
             self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, gone: vec![chunk.id] }, None);
-            // The next one has taken its place in the list.
+            // The next chunk moves to this position in the list.
             let next = &mut self.tier.garbage.next;
             next.1 = next.1.saturating_sub(1);
         }
@@ -221,14 +224,14 @@ impl Shard {
         }
     }
 
-    /// These objects of a group are in the bucket.
+    /// Handles the listing of a group's objects in the bucket.
     pub(super) fn listed(&mut self, now: Now, result: Result<Listing, String>, effects: &mut Effects) {
         let Some(Asked { at, term, what: What::Objects }) = self.asked_of_garbage(now) else { return };
         let Ok(Listing { chunks: mut strays, confirmed_term }) = result else { return };
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         strays.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
-        // Some may have what streams of whoever led before were answered for, and the tier does not have otherwise yet.
+        // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
         let Group { lead, agreed, .. } = &self.state.groups[at];
         let has_all = lead.as_ref().is_some_and(|lead| lead.seen.from() <= agreed.tiered.up_to);
         let is_hot = self.space.current().is_some_and(|current| self.tables.has_hot(current));
@@ -257,13 +260,13 @@ impl Shard {
         if strays.is_empty() || !self.make_room(now, CONTROL_BYTES_MAX, effects) {
             return;
         }
-        // Another may lead by now, and have stored some of them.
+        // Another node may have become the leader and uploaded some of these objects.
         let index = self.state.groups[at].next_index();
         self.stage_control(at, ControlOp::ChangeChunks { put: None, up_to: 0, gone: Vec::new() }, None);
         self.tier.garbage.asked = Some(Asked { at, term, what: What::Strays(strays, index) });
     }
 
-    /// Keeps those that are in no list.
+    /// Retains only the objects that are neither in the chunk list nor otherwise in use.
     fn keep_strays(&self, at: usize, objects: &mut Vec<ChunkId>) {
         let chunks = &self.state.groups[at].agreed.tiered.chunks;
         let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
@@ -275,7 +278,8 @@ impl Shard {
         objects.retain(|id| !is_listed(*id) && !known.contains(id));
     }
 
-    /// Has them deleted once it is sure that this node leads, and knows all that was agreed by then.
+    /// Schedules the orphans for deletion once the confirming entry is applied. That shows that this node leads and has
+    /// an up-to-date chunk list.
     fn drop_strays(&mut self, now: Now) {
         if let Some(Asked { at, term, what: What::Strays(_, index) }) = &self.tier.garbage.asked
             && self.leads_in(*at, *term)
@@ -289,12 +293,12 @@ impl Shard {
         self.tier.garbage.drop_objects(at, index, strays);
     }
 
-    /// Deletes what was dropped before a catalog was begun that is there.
+    /// Deletes the objects that were dropped before the start of a completed catalog.
     fn delete_dropped(&mut self, effects: &mut Effects) {
         let Self { tier, state, stats, .. } = self;
         let catalogs = &tier.catalogs;
         for (at, _, chunks) in tier.garbage.dropped.extract_if(.., |(at, index, _)| catalogs.index(*at) >= *index) {
-            // Otherwise whoever leads now finds them as strays.
+            // Otherwise the current leader finds them as orphans.
             if state.groups[at].lead.is_some() && !chunks.is_empty() {
                 stats.tier_deleted_total += chunks.len() as u64;
                 effects.push(Effect::Tier(TierJob::Delete(state.groups[at].id, chunks)));
@@ -302,13 +306,14 @@ impl Shard {
         }
     }
 
-    /// A group has these chunks no more. Whoever leads deletes the objects; if it does not come to that, they are found as strays.
+    /// Handles the removal of chunks from a group's list. The leader deletes the objects; any that it misses are later
+    /// found as orphans.
     pub(crate) fn chunks_dropped(&mut self, group: GroupId, chunks: &[ChunkId], effects: &mut Effects) {
         if !self.config.has_tier || chunks.is_empty() {
             return;
         }
         effects.push(Effect::Tier(TierJob::Know(group, Change::Dropped(chunks.to_vec()))));
-        let at = self.state.group(group).expect("what is applied is of a group of this shard");
+        let at = self.state.group(group).expect("applied entries belong to a group of this shard");
         for chunk in chunks {
             self.tier.garbage.keepers.remove(&(at, *chunk));
         }
@@ -322,18 +327,18 @@ impl Shard {
     }
 }
 
-/// After a start, others have more to do for a while.
+/// The delay of the first round after startup, when the shard is busy with other work.
 const FIRST_US: u64 = 10_000_000;
-/// Between two rounds through all chunks.
+/// The pause between two rounds over all chunks.
 const ROUND_US: u64 = 60_000_000;
-/// In one of so many rounds the bucket is listed: that costs, and finds little.
+/// The bucket is listed once in this many rounds, because listing is costly and rarely finds anything.
 const LIST_ROUNDS: u32 = 60;
-/// Chunks that are looked at in a step, and the pause behind it.
+/// The number of chunks checked in one step. `PAUSE_US` is the pause between steps.
 const LOOKS: u32 = 256;
 const PAUSE_US: u64 = 20_000;
 /// Objects of a listing that are checked in one step.
 const LISTING_PAGE: usize = 4096;
-/// Strays that are deleted at once.
+/// The maximum number of orphans deleted at once.
 const STRAYS_MAX: usize = 1000;
 
 #[cfg(test)]

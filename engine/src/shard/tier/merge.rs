@@ -1,10 +1,11 @@
-//! Small chunks are made one, so that the list of a group grows with its records and not with time.
+//! Size-tiered compaction of small chunks, so that a group's chunk list grows with its data and not with time.
 //!
 //! ```text
-//! eight of the youngest chunks, alike in size -> Merge -> stored -> ChangeChunks: it takes their place, an entry of the group -> their objects go
+//! eight recent chunks of similar size -> Merge -> uploaded -> a ChangeChunks entry replaces them -> old objects deleted
 //! ```
-//! Each record is written again once for each size that there is, and a large chunk is left alone. Where sizes go up and down there may never be eight
-//! alike: then, once there are many, the eight that cost least.
+//!
+//! Each record is rewritten once per size class, and large chunks are never merged. If sizes fluctuate, there may never
+//! be eight similar chunks in a row. Once there are many small chunks, the cheapest run of eight is merged instead.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,40 +19,40 @@ use crate::shard::timer::earliest;
 use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::{ControlOp, MERGED};
 
-/// The merging of chunks. One at a time.
+/// The state of chunk compaction. A shard runs one merge at a time.
 #[derive(Debug, Default)]
 pub(super) struct Merging {
     asked: Option<Asked>,
-    /// There may be some.
+    /// True if there may be chunks to merge.
     is_due: bool,
-    /// A chunk of which little is needed.
+    /// A chunk that is waiting to be rewritten without its deleted records.
     sifted: Option<Sifted>,
-    /// Groups of which some could not be merged: they rest until then, and how long that is.
+    /// The groups whose last merge failed, each with the end and the length of its backoff.
     resting: BTreeMap<usize, (u64, u64)>,
-    /// When the first of them has its turn again.
+    /// The time at which the earliest backoff ends.
     retry_at_us: Option<u64>,
 }
 
-/// The position of a group, its chunk, and what is needed of that: of these streams, from these numbers on.
+/// A group index, a chunk, and the first live sequence number of each stream to keep.
 type Sifted = (usize, Chunk, Vec<(StreamId, u64)>);
 
-/// What is made one, for a group that is led here.
+/// A merge in progress for a group that this node leads.
 #[derive(Debug)]
 struct Asked {
-    /// The position of the group.
+    /// The index of the group.
     at: usize,
     merge: Merge,
-    /// It is, and the group is told by this entry.
+    /// The index of the entry that records the result, once the merged chunk is uploaded.
     told: Option<u64>,
 }
 
 impl Merging {
-    /// A group has a chunk more, or is led here by now.
+    /// Requests a check, because a group has a new chunk or this node has become its leader.
     pub(super) const fn look(&mut self) {
         self.is_due = true;
     }
 
-    /// Of this chunk little is needed.
+    /// Queues a chunk to be rewritten with only the `kept` records.
     pub(super) fn sift(&mut self, group: usize, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
         (self.sifted, self.is_due) = (Some((group, chunk, kept)), true);
     }
@@ -61,7 +62,7 @@ impl Merging {
         self.sifted.is_some() || self.asked.as_ref().is_some_and(|asked| asked.merge.kept.is_some())
     }
 
-    /// Begins nothing more.
+    /// Starts no further merges.
     pub(super) const fn rest(&mut self) {
         (self.is_due, self.retry_at_us) = (false, None);
     }
@@ -70,20 +71,20 @@ impl Merging {
         self.retry_at_us.filter(|_| self.asked.is_none())
     }
 
-    /// Those of a group could not be merged. Others have their turn.
+    /// Backs off a group whose merge failed, so that other groups can proceed.
     fn rest_for(&mut self, now: Now, at: usize) {
         let pause_us = self.resting.get(&at).map_or(RETRY_US, |(_, pause_us)| (2 * pause_us).min(RETRY_US_MAX));
         self.resting.insert(at, (now.mono_us + pause_us, pause_us));
     }
 
-    /// What is made of a group's chunks now.
+    /// Returns the ID of the chunk that is being built for a group.
     pub(super) fn under_way(&self, group: usize) -> Option<ChunkId> {
         self.asked.as_ref().filter(|asked| asked.at == group).map(|asked| asked.merge.id)
     }
 }
 
 impl Shard {
-    /// Begins to merge chunks of a group that is led here, when it has many.
+    /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
     pub(super) fn merge_chunks(&mut self, now: Now, effects: &mut Effects) {
         if let Some(Asked { at, merge, told: Some(index) }) = &self.tier.merging.asked
             && (self.state.groups[*at].applied_index >= *index || !self.leads_in(*at, merge.id.term))
@@ -96,7 +97,7 @@ impl Shard {
         }
         (merging.is_due, merging.retry_at_us) = (true, None);
         if self.must_hurry() {
-            // It has its turn when the tier keeps up again.
+            // Uploads have priority. Compaction resumes when they have caught up.
             return;
         }
         let merging = &mut self.tier.merging;
@@ -121,12 +122,12 @@ impl Shard {
                 merging.retry_at_us = earliest(&[merging.retry_at_us, Some(*until_us)]);
                 continue;
             }
-            // See `next_to_store`.
+            // The term must be durable before it is used in chunk IDs. See `next_upload`.
             if group.applied_term != group.replica.term() {
                 merging.is_due = true;
                 continue;
             }
-            let id = group.name_chunk().expect("it leads");
+            let id = group.name_chunk().expect("this node leads the group");
             let merge = Merge { group: group.id, id, chunks, kept };
             let mut job = merge.clone();
             if Mutation::MergeDropsLast.is_on() {
@@ -139,14 +140,14 @@ impl Shard {
         }
     }
 
-    /// They are one object, or could not be made one.
+    /// Handles the result of a merge.
     pub(super) fn merged(&mut self, now: Now, result: Result<Chunk, String>, effects: &mut Effects) {
-        let Asked { at, merge, .. } = self.tier.merging.asked.take().expect("what is merged was asked for");
+        let Asked { at, merge, .. } = self.tier.merging.asked.take().expect("a merge is in progress");
         self.tier.merging.is_due = true;
         let Ok(chunk) = result else {
             return self.tier.merging.rest_for(now, at);
         };
-        // Otherwise it is a stray.
+        // Otherwise the new object is an orphan.
         if self.leads_in(at, merge.id.term) && self.make_room(now, CONTROL_BYTES_MAX, effects) {
             self.stats.tier_merged_total += merge.chunks.len() as u64;
             if merge.kept.is_some() {
@@ -163,7 +164,7 @@ impl Shard {
     }
 }
 
-/// Chunks that lie one behind the other, none of them large, and are to be one.
+/// Returns a run of consecutive small chunks to merge.
 fn mergeable(chunks: &[Chunk]) -> Option<Range<usize>> {
     let size = |chunk: &Chunk| SIZES.iter().position(|max| chunk.frames_bytes < *max);
     let first = chunks.len().saturating_sub(LOOKED_MAX);
@@ -177,13 +178,14 @@ fn mergeable(chunks: &[Chunk]) -> Option<Range<usize>> {
     Some(first + at..first + at + MERGED)
 }
 
-/// Chunks below the same of these are alike. Eight below the last one are as large as a chunk gets.
+/// The upper bounds of the size classes. Merging eight chunks of the last class yields the largest chunk size.
 const SIZES: [u32; 3] = [64 << 10, 512 << 10, 4 << 20];
-/// The youngest chunks, among which small ones are looked for.
+/// The number of most recent chunks that are considered for merging.
 const LOOKED_MAX: usize = 1024;
-/// More that are small are merged though they are not alike.
+/// With more small chunks than this, chunks of different size classes are merged too.
 const SMALL_MAX: usize = 64;
-/// Pause after some could not be merged; each that follows is twice as long, since an object may be missing for good.
+/// The initial backoff after a failed merge. It doubles with each failure, because an object may be permanently
+/// missing.
 const RETRY_US: u64 = 10_000_000;
 const RETRY_US_MAX: u64 = 600_000_000;
 
@@ -206,9 +208,9 @@ mod tests {
         assert_eq!(
             mergeable(&chunks(&[&[1; 8][..], &[5000], &[1; 7]].concat())),
             Some(0..8),
-            "before a large one as well"
+            "a run before a large chunk is merged too"
         );
-        assert_eq!(mergeable(&chunks(&[&[1; 7][..], &[5000], &[1; 7]].concat())), None, "but not with it");
+        assert_eq!(mergeable(&chunks(&[&[1; 7][..], &[5000], &[1; 7]].concat())), None, "a run never includes a large chunk");
         assert_eq!(mergeable(&chunks(&[1, 100].repeat(32))), None);
         let many = [&[1, 100].repeat(20)[..], &[2, 1, 1, 100, 1, 1, 1, 1], &[1, 100].repeat(20)].concat();
         assert_eq!(mergeable(&chunks(&many)), Some(41..49));

@@ -1,7 +1,8 @@
-//! Before the log is full of what the tier has not taken, those who write most are slowed: they hear later that their records are durable.
+//! Backpressure for a tier that falls behind: delays acknowledgements to the busiest streams before the log fills up.
 //!
-//! From [`SLOW_PERCENT`] of the log on a stream may write so many bytes in a second, and with each percent more half as many. So the log
-//! fills to where all of them together write what the tier takes. Who writes less than the others hears at once, as ever.
+//! Once pending uploads take [`THROTTLE_PERCENT`] of the log, each stream is limited to a byte rate, which halves with
+//! every further percent. The log therefore settles where the total append rate matches the upload rate. Streams below
+//! the limit are acknowledged immediately.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +12,27 @@ use crate::event::{Effects, Now, Reply, ReplyTo};
 use crate::shard::Shard;
 use crate::shard::append::full_bytes;
 
-/// The answers that are held back.
+/// The state of append throttling.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// Streams that have written faster than they may, and when that is made up for.
+    /// For each throttled stream, the time at which its writes so far are paid off at the allowed rate.
     even_us: BTreeMap<(GroupId, StreamId), u64>,
-    /// By when they are due, and in the order in which they came.
+    /// The delayed replies, by due time and then arrival order.
     held: BTreeMap<(u64, u64), (ReplyTo, Reply)>,
 }
 
 impl Pace {
-    /// Nobody waits.
+    /// Returns true if no reply is delayed.
     pub(crate) fn is_quiet(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// When the next answer is due.
+    /// Returns the time at which the next reply is due.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.held.first_key_value().map(|((due_us, _), _)| *due_us)
     }
 
-    /// A stream that may write `bytes_per_s` has written. Returns when to tell.
+    /// Charges a write to a stream that is limited to `bytes_per_s`. Returns the time at which to acknowledge it.
     fn wrote(&mut self, now_us: u64, stream: (GroupId, StreamId), bytes: u32, bytes_per_s: u64) -> u64 {
         if self.even_us.len() >= STREAMS_MAX {
             self.even_us = BTreeMap::new();
@@ -44,22 +45,22 @@ impl Pace {
 }
 
 impl Shard {
-    /// Of what the log may have, how many percent wait for the tier and nothing else.
+    /// Returns the percentage of the log's usable capacity that is occupied only because it is not uploaded yet.
     fn waiting_percent(&self) -> u64 {
         let segment_bytes = self.geometry.segment_bytes;
         let (end, stored_to) = (self.writer.end(), (self.tier.through().0 + 1) * segment_bytes);
         let may_wait = (self.config.segments_max * segment_bytes).saturating_sub(full_bytes(segment_bytes)).max(1);
-        // Segments are numbered on, though some of them be gone: what has room has no need to wait.
+        // Segment numbers keep increasing even if some were recycled, so cap the backlog by the space actually in use.
         let room = self.space.room_bytes(end).saturating_sub(full_bytes(segment_bytes));
         end.0.saturating_sub(stored_to).min(may_wait.saturating_sub(room)) * 100 / may_wait
     }
 
-    /// Whether the tier has to hurry: what can wait does.
+    /// Returns true if the upload backlog is large enough to postpone other tier work.
     pub(super) fn must_hurry(&self) -> bool {
         self.waiting_percent() >= HURRY_PERCENT
     }
 
-    /// Answers whoever appended to a stream, at once or when it is his turn.
+    /// Acknowledges an append, immediately or after its stream's throttling delay.
     pub(crate) fn answer_in_turn(
         &mut self,
         now: Now,
@@ -67,7 +68,7 @@ impl Shard {
         (to, reply): (ReplyTo, Reply),
         effects: &mut Effects,
     ) {
-        // It overtakes none of its stream that is due.
+        // Send the due replies first, so that this one overtakes none of its stream.
         self.answer_slowed(now, effects);
         let percent = if self.config.has_tier && !self.is_draining { self.waiting_percent() } else { 0 };
         let Some(over) = percent.checked_sub(SLOW_PERCENT) else { return self.answer_done(to, reply, effects) };
@@ -80,7 +81,7 @@ impl Shard {
         self.tier.pace.held.insert((due_us, self.stats.tier_slowed_total), (to, reply));
     }
 
-    /// Gives the answers that are due; all of them when the tier keeps up again.
+    /// Sends the delayed replies that are due, or all of them once the tier has caught up.
     pub(super) fn answer_slowed(&mut self, now: Now, effects: &mut Effects) {
         if self.tier.pace.is_quiet() {
             return;
@@ -97,16 +98,16 @@ impl Shard {
     }
 }
 
-/// From here on the tier has records stored, and nothing else.
+/// The backlog at which the tier does nothing but upload records.
 const HURRY_PERCENT: u64 = 70;
-/// From here on whoever writes most is slowed.
+/// The backlog at which throttling starts.
 const SLOW_PERCENT: u64 = 85;
-/// What a stream may write then.
+/// The rate limit per stream when throttling starts.
 const BYTES_PER_S: u64 = 256 << 20;
 const BYTES_PER_S_MIN: u64 = 8 << 10;
-/// So long a stream may write faster than that.
+/// The time for which a stream may exceed its rate limit.
 const BURST_US: u64 = 100_000;
-/// No answer is held longer: clients would take it for lost.
+/// The maximum delay of a reply. Clients would treat a later one as lost.
 const HELD_US_MAX: u64 = 2_000_000;
-/// With more streams than this all of them begin anew.
+/// The maximum number of tracked streams. Beyond it, all of them are reset.
 const STREAMS_MAX: usize = 64 << 10;

@@ -34,7 +34,7 @@ pub(super) struct PurgeSchedule {
 }
 
 impl Usage {
-    /// Adds the records of one stream, which are live from `floor` on, or not at all.
+    /// Adds the records of one stream, which are live from `live_from` on, or not at all.
     pub(super) fn add(&mut self, slice: &Slice, floor: Option<u64>) {
         let all = slice.end_seq_num - slice.first_seq_num;
         let live = floor.map_or(0, |floor| slice.end_seq_num - floor.max(slice.first_seq_num));

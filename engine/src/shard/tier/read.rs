@@ -1,4 +1,4 @@
-//! Reads of records that the log has let go of: the tier is asked for as much as the answer holds.
+//! Reads of evicted records from the tier. Each request fetches as much as one reply can hold.
 
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use model::{Failure, Unavailable};
@@ -9,17 +9,17 @@ use crate::shard::Shard;
 use crate::shard::read::{PendingRead, Waiting};
 
 impl Shard {
-    /// Asks the tier.
+    /// Starts fetching a read's records from the tier.
     pub(crate) fn read_tier(&mut self, read: PendingRead, effects: &mut Effects) {
         self.last_read += 1;
         let (target, limits) = (read.target(), read.limits());
         let at_most = |limit: Option<u64>, of_batch: u64| {
             let of_answer = limits.batches.clamp(1, BATCHES_MAX) as u64 * of_batch;
-            u32::try_from(limit.unwrap_or(u64::MAX).min(of_answer)).expect("an answer is a few MiB")
+            u32::try_from(limit.unwrap_or(u64::MAX).min(of_answer)).expect("a reply is at most a few MiB")
         };
         let wanted = Wanted {
             group: target.group,
-            stream: target.incarnation.expect("a read knows its stream"),
+            stream: target.incarnation.expect("a pending read has a resolved stream"),
             from_seq_num: read.next(),
             arrived_s: read.arrived_s(),
             bytes_max: at_most(limits.bytes, BATCH_METERED_BYTES_MAX),
@@ -30,23 +30,24 @@ impl Shard {
         effects.push(Effect::Tier(TierJob::Read(self.last_read, wanted)));
     }
 
-    /// The tier has answered.
+    /// Handles a completed read from the tier.
     pub(super) fn tier_read(&mut self, id: u64, result: Result<Proved, tiering::Failure>, effects: &mut Effects) {
         let Some(Waiting::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
-            unreachable!("only reads that were asked for end")
+            unreachable!("only requested reads complete")
         };
         let shard = self.config.shard.0;
         match result {
             _ if read.is_cancelled() => {}
             Ok(Proved { frames, bytes }) => {
                 self.work.add(frames.len() as u64);
-                let what = format!("shard {shard}: the tier lacks these records, or has them damaged");
+                let what = format!("shard {shard}: the requested records are missing from the tier or corrupt");
                 self.go_on_with(read, (&frames, bytes), what, effects);
             }
             Err(tiering::Failure::NotNow(_)) => effects.reply(read.to(), Reply::Failed(Unavailable::TierAway.into())),
             Err(tiering::Failure::Lost(what)) => {
                 let what = format!(
-                    "shard {shard}: what the tier has from record {} on is damaged or gone: {what}",
+                    "shard {shard}: the records from sequence number {} are corrupt or missing in the tier: \
+                     {what}",
                     read.next()
                 );
                 effects.reply(read.to(), Reply::Failed(Failure::Corrupt(what)));
@@ -55,5 +56,6 @@ impl Shard {
     }
 }
 
-/// A frame has a record at least, so the frames of so many batches are no more than a step may look at, with the rows that they begin and end in.
+/// The maximum number of batches per tier read. Every frame has at least one record, so these batches, with the rows at
+/// both ends, fit a step's scan budget.
 const BATCHES_MAX: usize = 4;

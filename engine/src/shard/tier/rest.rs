@@ -1,5 +1,8 @@
-//! Groups whose last entries have no records. Nothing of those is ever stored, so nobody would say that the tier has all up to them. A replica that has
-//! copied such a group does not know which of its entries were the last with records, and would keep its whole log for them.
+//! Advances the tiered index of idle groups.
+//!
+//! If a group's last entries have no records, nothing is uploaded for them, so the tiered index would never reach them.
+//! A replica that installed a snapshot of the group does not know which entry was the last with records, and would keep
+//! its whole log.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +13,11 @@ use crate::shard::{CONTROL_BYTES_MAX, Shard};
 use crate::stream::op::ControlOp;
 
 impl Shard {
-    /// Tells groups that are led here, and have come to rest, that the tier has all of them.
+    /// Records, for each idle group that this node leads, that the tier has all of its records.
     pub(super) fn tell_resting(&mut self, now: Now, effects: &mut Effects) {
         let Self { tier, tables, state, .. } = self;
         let is_left = |current: u64| tables.left().0 + 1 >= current;
-        // While records lie in the segment that is written, it will be left, and then groups are told.
+        // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
         let has_rest = tier.filling.1.is_none() && self.space.current().is_some_and(|current| is_left(current.0));
         let rests = |at: &usize| has_rest && rests(&state.groups[*at], *at, tables.left().0, &tier.works);
         let mut resting = (0..state.groups.len()).filter(rests).peekable();
@@ -30,7 +33,8 @@ impl Shard {
         self.tell_whole(now, resting, effects);
     }
 
-    /// Each gets an entry which says that the tier has all up to that very entry. So no record may join it: it is sealed at once, or never was.
+    /// Gives each group an entry stating that the tier is complete up to that same entry. No record may join the entry,
+    /// so it is sealed immediately or withdrawn.
     fn tell_whole(&mut self, now: Now, mut groups: Vec<usize>, effects: &mut Effects) {
         groups.retain(|at| {
             let has_room =
@@ -48,7 +52,8 @@ impl Shard {
     }
 }
 
-/// Whether all records of a group that is led here are in the tier, and its replicas do not know.
+/// Returns true if all records of a group that this node leads are in the tier, but its tiered index does not show that
+/// yet.
 fn rests(group: &Group, at: usize, left: u64, works: &BTreeMap<usize, Work>) -> bool {
     let is_sure = group.applied_term == group.replica.term() && group.is_exact();
     let is_stored = group.lead.as_ref().is_some_and(|lead| lead.stored_to.0 >= left);

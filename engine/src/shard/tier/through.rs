@@ -1,12 +1,18 @@
-//! What is written through: whoever asks hears of it when the tier has it, too. So nothing that was acknowledged is lost, though all disks be. That is
-//! so of the claims of names (`model::claim`), and of streams that had the class Standard or Express before it had a shard: they stay where they are.
+//! Write-through: delays an acknowledgement until the tier has the data too, so that it survives the loss of all disks.
+//!
+//! This applies to storage-class claims (`model::claim`), and to streams that were Standard or Express before their
+//! class had its own shard and therefore stay in their group.
 //!
 //! ```text
-//! applied, as anywhere -> its frame and its answer gather -> one object for many of them -> it is there -> answers, in order
-//!   -> the tier has all of their segment -> the object is deleted
+//! applied as usual -> frames and replies accumulate -> one object for many of them -> uploaded -> replies sent in order
+//!   -> their segment is uploaded -> the object is deleted
 //! ```
-//! No record goes there before all that came before it in its stream: a restore ends a stream at the first gap. So there is one
-//! object under way, and the first append to a stream that was there when this node began to lead waits until the tier has the log of that time.
+//!
+//! A restore ends a stream at its first gap, so no record may reach the tier before its predecessors. Only one object
+//! per group and class is therefore in flight. Also, the first append to a stream that existed when this node became
+//! the leader waits until the tier has the log up to that point.
+//!
+//! See ADR 0024.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,48 +40,48 @@ use crate::shard::{Shard, ShardConfig};
 use crate::stream::op::{BatchOp, ControlOp, basins_payload};
 use crate::stream::row::put_row_to_copy;
 
-/// What waits for the tier, by the position of the group and the class.
+/// The data and replies that wait for write-through, by group index and storage class.
 #[derive(Debug, Default)]
 pub(crate) struct Through {
     flows: BTreeMap<Flowing, Flow>,
-    /// Bytes of all frames that are here.
+    /// The total bytes of buffered frames.
     bytes: usize,
-    /// Somebody waited in vain, and nothing has come there since.
+    /// True if a reply has timed out and no upload has succeeded since.
     is_away: bool,
 }
 
 pub(crate) type Flowing = (usize, MeteredClass);
 
-/// When whoever asked for something hears of it, once it is applied.
+/// The time at which the reply to an applied operation is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hears {
     Now,
-    /// When the tier has it.
+    /// Once the tier has the operation.
     Later(Flowing),
-    /// That another node leads by now, and tells the tier: it does not know who waits here.
+    /// The outcome is reported as unknown. Another node now leads and uploads, and it does not know about this request.
     Never,
 }
 
 #[derive(Debug, Default)]
 struct Flow {
     gathered: Gathered,
-    /// The tier must have all up to this entry first.
+    /// The entry up to which the tier must have the log before the next object is uploaded.
     needs: u64,
-    /// The next object is made no earlier.
+    /// The earliest time for the next object.
     next_us: u64,
     under_way: Option<UnderWay>,
-    /// Objects that are there until the tier has all up to these entries anyway.
+    /// The uploaded objects, each kept until the regular chunks cover its entry index.
     there: VecDeque<(u64, ChunkId)>,
-    /// For those who wait, a segment was left with the entries up to this one.
+    /// The applied index when a segment was last closed early for the waiting replies.
     left_at: u64,
 }
 
 #[derive(Debug, Default)]
 struct Gathered {
     frames: Vec<(Row, Bytes)>,
-    /// Bytes of them.
+    /// The total bytes of `frames`.
     bytes: usize,
-    /// Streams that the tier does not know, or not as they are.
+    /// The streams whose current metadata the tier does not have.
     streams: BTreeSet<StreamId>,
     answers: Answers,
 }
@@ -83,28 +89,29 @@ struct Gathered {
 #[derive(Debug, Default)]
 struct Answers {
     list: Vec<(ReplyTo, Reply)>,
-    /// Since when the first of them waits.
+    /// The time since which the oldest reply has waited.
     since_us: u64,
 }
 
 #[derive(Debug)]
 struct UnderWay {
     id: ChunkId,
-    /// Bytes of its frames.
+    /// The total bytes of the object's frames.
     bytes: usize,
-    /// The last entry that had been applied.
+    /// The applied index when the object was built.
     index: u64,
     streams: BTreeSet<StreamId>,
     answers: Answers,
     is_there: bool,
 }
 
-/// What the leader of a group knows of its streams of these classes.
+/// A leader's record of the write-through streams of its group.
 #[derive(Debug)]
 pub(crate) struct Seen {
-    /// What was there when it began to lead ends with this entry.
+    /// The applied index when this node became the leader, or when `streams` was last reset.
     from: u64,
-    /// Streams that it has told the tier of, each with its class and the entry up to which the tier must have all of it first.
+    /// The streams that this leader has described to the tier, each with its class and the entry up to which the tier
+    /// must first have the log.
     streams: BTreeMap<StreamId, (MeteredClass, u64)>,
     basins: BTreeMap<BasinId, BasinName>,
 }
@@ -114,7 +121,7 @@ impl Seen {
         Self { from: applied_index, streams: BTreeMap::new(), basins: BTreeMap::new() }
     }
 
-    /// The last entry of whoever led before.
+    /// Returns the last entry from before this leader's tracking started.
     pub(super) const fn from(&self) -> u64 {
         self.from
     }
@@ -133,43 +140,44 @@ impl Gathered {
 }
 
 impl Flow {
-    /// All that wait, the first ones first.
+    /// Returns the non-empty sets of waiting replies, oldest first.
     fn answers(&self) -> impl Iterator<Item = &Answers> {
         let under_way = self.under_way.iter().map(|under_way| &under_way.answers);
         under_way.chain([&self.gathered.answers]).filter(|answers| !answers.list.is_empty())
     }
 
-    /// What has gathered comes with its segment, the last entry of which is this one.
+    /// Drops the buffered frames, which will be uploaded with their segment instead. `index` is the last entry that
+    /// they belong to. Returns the bytes freed.
     fn leave_frames(&mut self, index: u64) -> usize {
         self.gathered.frames = Vec::new();
         self.needs = index;
         std::mem::take(&mut self.gathered.bytes)
     }
 
-    /// Whether the next object can be made, but for the time.
+    /// Returns true if the next object can be uploaded, apart from the rate limit.
     fn is_ready(&self, up_to: u64) -> bool {
         !self.gathered.is_empty() && self.under_way.is_none() && self.needs <= up_to
     }
 }
 
 impl Through {
-    /// Nobody waits.
+    /// Returns true if no reply is waiting.
     pub(crate) fn is_quiet(&self) -> bool {
         self.flows.values().all(|flow| flow.answers().next().is_none())
     }
 
-    /// Bytes of frames that wait here.
+    /// Returns the total bytes of buffered frames.
     #[cfg(test)]
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Something was stored: the tier is there.
+    /// Records a successful upload, which shows that the tier is available.
     pub(super) const fn heard(&mut self) {
         self.is_away = false;
     }
 
-    /// When [`Shard::write_through`] has something to do.
+    /// Returns the time at which [`Shard::poll_write_through`] next has work.
     pub(super) fn next_us(&self, state: &State, is_draining: bool) -> Option<u64> {
         let next = self.flows.iter().flat_map(|((at, _), flow)| {
             let late_us = flow.answers().next().map(|first| first.since_us + wait_us(is_draining));
@@ -178,13 +186,13 @@ impl Through {
         next.flatten().min()
     }
 
-    /// Groups that make objects of a class just now.
+    /// Returns the number of groups that are currently uploading objects of a class.
     fn busy_count(&self, now: Now, class: MeteredClass) -> u64 {
         let is_busy = |flow: &Flow| !flow.gathered.is_empty() || flow.under_way.is_some() || now.mono_us < flow.next_us;
         self.flows.iter().filter(|((_, of), flow)| *of == class && is_busy(flow)).count() as u64
     }
 
-    /// Objects of a group that are in no list of chunks.
+    /// Returns a group's write-through objects, which are in no chunk list.
     pub(super) fn objects(&self, group: usize) -> impl Iterator<Item = ChunkId> {
         let flows = self.flows.iter().filter(move |((at, _), _)| *at == group);
         flows.flat_map(|(_, flow)| {
@@ -192,14 +200,14 @@ impl Through {
         })
     }
 
-    /// Whether somebody waits for what is in the segment that is written.
+    /// Returns true if a reply is waiting for the current segment to be uploaded.
     pub(super) fn wants_segment(&self, state: &State) -> bool {
         self.flows.iter().any(|((at, _), flow)| {
             flow.needs > state.groups[*at].agreed.tiered.up_to.max(flow.left_at) && flow.answers().next().is_some()
         })
     }
 
-    /// A segment was left.
+    /// Records that a segment was closed early.
     pub(super) fn left_segment(&mut self, state: &State) {
         for ((at, _), flow) in &mut self.flows {
             flow.left_at = state.groups[*at].applied_index;
@@ -208,13 +216,13 @@ impl Through {
 }
 
 impl ShardConfig {
-    /// The class that a stream has, or that all have who were given none.
+    /// Returns a stream's storage class, or the default class if it has none.
     pub(crate) fn class_of(&self, config: &ResolvedStreamConfig) -> MeteredClass {
         let class = config.storage_class.as_deref();
         class.map_or(self.default_class, MeteredClass::named)
     }
 
-    /// The class of a stream, if it is one that is written through.
+    /// Returns a stream's storage class if its appends are written through.
     pub(crate) fn writes_through(&self, config: &ResolvedStreamConfig) -> Option<MeteredClass> {
         if self.class().is_some() {
             return None;
@@ -230,7 +238,8 @@ impl ShardConfig {
 }
 
 impl Shard {
-    /// A stream in this basin is written to, or created. Its group does not know the names of basins, and the tier may hear of the stream first.
+    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
+    /// reach the tier before the metadata catalog does.
     pub(crate) fn meet_basin(&mut self, place: Place, target: &Target) {
         if self.config.writes_through(self.stream(place).config()).is_some() {
             let basins = &mut self.state.groups[place.0].lead().seen.basins;
@@ -238,20 +247,23 @@ impl Shard {
         }
     }
 
-    /// Whether appends to a stream are turned away: others of its class wait, and the tier does not answer.
+    /// Returns true if appends to a stream must be rejected, because the tier is unavailable and earlier appends of its
+    /// class are still waiting.
     pub(crate) fn is_through_stuck(&self, place: Place) -> bool {
         let through = &self.tier.answers;
         let waits = |class| through.flows.get(&(place.0, class)).is_some_and(|flow| flow.answers().next().is_some());
         through.is_away && self.config.writes_through(self.stream(place).config()).is_some_and(waits)
     }
 
-    /// Whether appends to a stream are acknowledged when the tier has them. One that is gone may have been such a stream.
+    /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
+    /// such a stream.
     pub(crate) fn is_through(&self, (at, stream): Place) -> bool {
         let stream = self.state.groups[at].agreed.catalog.get(stream);
         self.config.has_tier && stream.is_none_or(|stream| self.config.writes_through(&stream.config).is_some())
     }
 
-    /// A batch was applied. If its stream is written through and its group led here, its frame goes to the tier.
+    /// Buffers the frame of an applied batch, if its stream is written through and this node leads its group. Returns
+    /// when to reply.
     pub(crate) fn gather_batch(&mut self, (at, index): (usize, u64), op: &BatchOp, lsn: Lsn) -> Hears {
         if !self.config.has_tier {
             return Hears::Now;
@@ -276,13 +288,13 @@ impl Shard {
                 (flow.gathered.bytes, *bytes) = (flow.gathered.bytes + frame.1.len(), *bytes + frame.1.len());
                 flow.gathered.frames.push(frame);
             }
-            // It has left memory, or there is no more for it.
+            // The frame is no longer in the tail cache, or the buffer is full.
             None => *bytes -= flow.leave_frames(index),
         }
         Hears::Later((at, class))
     }
 
-    /// The same of another operation: the tier hears of what it has changed.
+    /// Buffers the stream metadata that an applied control operation changed. Returns when to reply.
     pub(crate) fn gather_change(&mut self, (at, index): (usize, u64), op: &ControlOp) -> Hears {
         if let ControlOp::TrimStream { id, .. } = op
             && let Some((class, _)) = self.state.groups[at].lead.as_ref().and_then(|lead| lead.seen.streams.get(id))
@@ -297,7 +309,7 @@ impl Shard {
         let id = op.stream().filter(|_| self.config.has_tier && is_told);
         let Some(stream) = id.and_then(|id| self.state.groups[at].agreed.catalog.get(id)) else { return Hears::Now };
         if !creates && stream.config.claimed_by().is_some() {
-            // One that comes back has no stream, and goes again.
+            // If a restore brings the claim back, it has no stream and is removed again.
             return Hears::Now;
         }
         let (id, class) = (stream.id, self.config.writes_through(&stream.config));
@@ -308,7 +320,7 @@ impl Shard {
         let needs = if creates {
             Some(0)
         } else if configures && seen.get(&id).map(|(was, _)| *was) != class {
-            // What it got in another class went another way, and may not be there.
+            // Records written under the previous class took another path and may not be in the tier yet.
             seen.remove(&id);
             Some(index)
         } else {
@@ -318,7 +330,8 @@ impl Shard {
         self.see((at, index), class, id, needs, true).map_or(Hears::Never, |()| Hears::Later((at, class)))
     }
 
-    /// Notes a stream that has changed. `None` when its group is not led here.
+    /// Tracks a write-through stream that was written to or changed. Returns `None` if this node does not lead its
+    /// group.
     fn see(
         &mut self,
         (at, index): (usize, u64),
@@ -343,7 +356,7 @@ impl Shard {
         Some(())
     }
 
-    /// Answers what an entry has done that is applied, or has the answer wait for the tier.
+    /// Sends the reply to an applied operation, or holds it until the tier has the operation.
     pub(crate) fn answer_applied(
         &mut self,
         now: Now,
@@ -363,7 +376,7 @@ impl Shard {
         answers.list.push((to, reply));
     }
 
-    /// Answers those whose records are there, and sends what has gathered.
+    /// Sends the replies whose records are uploaded, and starts uploading the buffered data.
     pub(super) fn write_through(&mut self, now: Now, effects: &mut Effects) {
         if self.tier.answers.flows.is_empty() {
             return;
@@ -380,7 +393,7 @@ impl Shard {
         let up_to = agreed.tiered.up_to;
         let before_us = now.mono_us.checked_sub(wait_us(self.is_draining));
         let Through { flows, is_away, bytes } = &mut self.tier.answers;
-        let flow = flows.get_mut(&flowing).expect("it was just there");
+        let flow = flows.get_mut(&flowing).expect("the key was just listed");
         let there = flow.under_way.take_if(|under_way| under_way.is_there);
         flow.there.extend(there.iter().map(|under_way| (under_way.index, under_way.id)));
         *bytes -= there.as_ref().map_or(0, |under_way| under_way.bytes);
@@ -402,7 +415,7 @@ impl Shard {
             self.answer_done(to, reply, effects);
         }
         for (to, _) in late {
-            // It is in the log, and will be in the tier. Nobody can say so yet.
+            // The write is in the log and will reach the tier, but that cannot be confirmed yet.
             self.answer_done(to, Reply::Failed(Unavailable::TierLate.into()), effects);
         }
     }
@@ -414,12 +427,12 @@ impl Shard {
             return;
         }
         let busy_count = self.tier.answers.busy_count(now, class);
-        let flow = self.tier.answers.flows.get_mut(&flowing).expect("it was just there");
+        let flow = self.tier.answers.flows.get_mut(&flowing).expect("the key was just looked up");
         let Gathered { frames, bytes, streams, answers } = std::mem::take(&mut flow.gathered);
         flow.next_us = now.mono_us + pause_us(class, busy_count);
         let Some(id) = self.state.groups[at].name_chunk() else {
             self.tier.answers.bytes -= bytes;
-            // Another node leads, and does not know who waits here.
+            // Another node now leads, and it does not know about these requests.
             for (to, _) in answers.list {
                 self.answer_done(to, unheard(), effects);
             }
@@ -440,7 +453,7 @@ impl Shard {
         self.tier.answers.flows.entry(flowing).or_default().under_way = Some(under_way);
     }
 
-    /// Streams as they are now, with the names of their basins.
+    /// Encodes a note with the current rows of these streams and the names of their basins.
     fn note_of(&self, at: usize, streams: &BTreeSet<StreamId>) -> Note {
         let group = &self.state.groups[at];
         let mut pieces = Pieces::default();
@@ -468,9 +481,9 @@ impl Shard {
         Note { index: group.applied_index, bytes: bytes.into() }
     }
 
-    /// An object is there, or could not be stored.
+    /// Handles the completion or failure of a write-through upload.
     pub(super) fn written_through(&mut self, group: GroupId, id: ChunkId, is_there: bool) {
-        let at = self.state.group(group).expect("what is stored is of a group of this shard");
+        let at = self.state.group(group).expect("the upload belongs to a group of this shard");
         let Through { flows, is_away, bytes } = &mut self.tier.answers;
         for (_, flow) in flows.range_mut((at, MeteredClass::Native)..(at + 1, MeteredClass::Native)) {
             let Some(mut under_way) = flow.under_way.take_if(|under_way| under_way.id == id) else { continue };
@@ -480,7 +493,8 @@ impl Shard {
                 continue;
             }
             *bytes -= under_way.bytes;
-            // Its records come with their segment, and what it said of streams is said again then. It may be there all the same.
+            // The records are uploaded with their segment instead, and the stream metadata is sent again afterwards.
+            // The object may exist despite the error.
             flow.there.push_back((under_way.index, id));
             flow.needs = flow.needs.max(under_way.index);
             let Gathered { streams, answers, .. } = &mut flow.gathered;
@@ -497,8 +511,11 @@ const fn wait_us(is_draining: bool) -> u64 {
     if is_draining { WAIT_DRAINING_US } else { WAIT_US }
 }
 
-/// Between two objects of a group. They cost money and processor time each, so where many groups make them, each makes fewer: a shard 80 a second of
-/// Standard, and 400 of Express, which pays for being early. With more than eight groups they are more, or answers would be late.
+/// Returns the minimum pause between two objects of a group.
+///
+/// Each object costs money and CPU time, so the pause grows with the number of busy groups. A shard uploads up to 80
+/// objects per second for Standard, and 400 for Express, which pays for lower latency. With more than eight busy groups
+/// the rate is higher, or replies would be late.
 fn pause_us(class: MeteredClass, busy_count: u64) -> u64 {
     match class {
         MeteredClass::Native | MeteredClass::Standard => (12_500 * busy_count).clamp(50_000, 100_000),
@@ -506,11 +523,13 @@ fn pause_us(class: MeteredClass, busy_count: u64) -> u64 {
     }
 }
 
-/// Nobody waits longer than this for the tier.
+/// The maximum time that a reply waits for the tier.
 const WAIT_US: u64 = 10_000_000;
-/// And not so long when the node stops.
+/// The same limit while the node is shutting down.
 const WAIT_DRAINING_US: u64 = 2_000_000;
-/// Frames of a shard that are kept to be stored at once. What is more comes with its segment, which takes longer.
+/// The maximum bytes of frames that a shard buffers for write-through. Further frames are uploaded with their segment,
+/// which takes longer.
 const BYTES_MAX: usize = 64 << 20;
-/// Streams that a leader remembers having told the tier of. It tells of more again.
+/// The maximum number of streams that a leader tracks. Beyond it, the leader forgets them and describes them to the
+/// tier again.
 const SEEN_MAX: usize = 1 << 16;

@@ -1,24 +1,26 @@
-//! How long the bytes of an account have waited for its client: sums by when something moved last, so that a charge that
-//! comes, moves or goes costs two additions, and who stands still is seen without a list of charges.
+//! Histogram of how long a connection's bytes have waited for the client.
+//!
+//! Bytes are summed by the time of their last progress. Adding, refreshing or removing a charge costs two additions,
+//! and stalls are found without a list of charges.
 
 use std::cell::Cell;
 
-/// Bytes by their stamp, in units.
+/// Waiting bytes by progress stamp, in units of `UNIT_BYTES`.
 #[derive(Default)]
 pub(super) struct Ages {
     units: [Cell<u32>; BUCKETS_COUNT as usize],
     total: Cell<u32>,
 }
 
-/// When a charge moved last; none when it does not wait for its client.
+/// The time bucket of a charge's last progress, or `NONE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp(u8);
 
 impl Stamp {
-    /// It waits for no client.
+    /// The charge does not wait for the client.
     pub(super) const NONE: Self = Self(u8::MAX);
 
-    /// It moved at this second.
+    /// Returns the stamp for progress at `seconds`.
     pub(super) const fn at(seconds: u32) -> Self {
         Self((seconds / BUCKET_SECS % BUCKETS_COUNT).to_le_bytes()[0])
     }
@@ -39,34 +41,34 @@ impl Ages {
         }
     }
 
-    /// Bytes in which nothing has moved for longer than `secs`, at most 60 of them. What is older than the buckets reach
-    /// counts as new again; by then its connection is cut.
+    /// Returns the bytes without progress for more than `secs`, which must be at most 60. Older stamps wrap around and
+    /// look new, but their connection is closed before that.
     pub(super) fn older_bytes(&self, now: u32, secs: u32) -> u64 {
         if self.total.get() == 0 {
             return 0;
         }
         let newest = now / BUCKET_SECS;
-        // The youngest that a bucket may hold is from its last second.
+        // Judge a bucket by its last second, the youngest stamp that it can hold.
         let is_older = |bucket: u32| now.saturating_sub(bucket * BUCKET_SECS + BUCKET_SECS - 1) > secs;
         let buckets = (newest.saturating_sub(BUCKETS_COUNT - 1)..=newest).filter(|bucket| is_older(*bucket));
         buckets.map(|bucket| u64::from(self.units[(bucket % BUCKETS_COUNT) as usize].get()) * UNIT_BYTES as u64).sum()
     }
 
-    /// Bytes that wait for the client, however short.
+    /// Returns all bytes that wait for the client, regardless of age.
     pub(super) fn all_bytes(&self) -> u64 {
         u64::from(self.total.get()) * UNIT_BYTES as u64
     }
 }
 
-/// Rounded up, so that nothing weighs nothing.
+/// Converts bytes to units. Rounds up, so that every non-empty charge counts.
 fn units(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).expect("a charge is far below a terabyte")
 }
 
-/// With it, a connection's sums have room for a terabyte.
+/// With this unit, the `u32` sums of a connection can represent a terabyte.
 const UNIT_BYTES: usize = 256;
 const BUCKET_SECS: u32 = 2;
-/// These reach over 64 s: more than a client may stand still.
+/// The buckets span 64 s, which is longer than a client may stall.
 const BUCKETS_COUNT: u32 = 32;
 
 #[cfg(test)]

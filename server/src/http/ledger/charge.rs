@@ -1,45 +1,45 @@
-//! Bytes that somebody holds.
+//! RAII guard for bytes that are charged to the memory budget.
 
 use std::rc::Rc;
 
 use super::ages::Stamp;
 use super::{Fit, Party, Purpose};
 
-/// Bytes on the ledger, given back on drop.
+/// Bytes charged to the memory budget. Released on drop.
 pub(crate) struct Charge {
     party: Rc<Party>,
     purpose: Purpose,
-    /// Invariant: `bytes` are in the ages of the account under it.
+    /// Invariant: the account's stall histogram counts `bytes` under this stamp.
     stamp: Stamp,
     bytes: usize,
 }
 
 impl Charge {
-    /// Of nothing yet.
+    /// Creates an empty charge.
     #[must_use]
     pub(crate) fn new(party: &Rc<Party>, purpose: Purpose) -> Self {
         Self { party: Rc::clone(party), purpose, stamp: Stamp::NONE, bytes: 0 }
     }
 
-    /// How many.
+    /// Returns the number of charged bytes.
     #[must_use]
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What for.
+    /// Returns the memory category.
     #[must_use]
     pub(crate) const fn purpose(&self) -> Purpose {
         self.purpose
     }
 
-    /// On whose behalf.
+    /// Returns the budget client that is charged.
     #[must_use]
     pub(crate) const fn party(&self) -> &Rc<Party> {
         &self.party
     }
 
-    /// Takes `bytes` more, if they may be had.
+    /// Tries to add `bytes`. Returns false if they do not fit, and requests eviction if that could help.
     pub(crate) fn grow(&mut self, bytes: usize) -> bool {
         let (pool, fit) = (self.purpose.pool(), self.party.fit(self.purpose.pool(), bytes));
         if fit.wants_relief() {
@@ -48,7 +48,7 @@ impl Charge {
         self.grow_if(fit, bytes)
     }
 
-    /// The same for what can be done without: nobody is cut for it.
+    /// Tries to add `bytes` for optional work. A failure does not trigger eviction.
     pub(crate) fn grow_spare(&mut self, bytes: usize) -> bool {
         self.grow_if(self.party.fit(self.purpose.pool(), bytes), bytes)
     }
@@ -63,7 +63,7 @@ impl Charge {
         is_fit
     }
 
-    /// Gives back what is beyond `bytes`, or takes what is missing, even beyond the limit: it is there already.
+    /// Sets the charge to `bytes`. This may exceed the limit, because the memory is already allocated.
     pub(crate) fn settle(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes == before {
@@ -81,11 +81,11 @@ impl Charge {
         }
     }
 
-    /// Takes `bytes` of these apart, or all when there are fewer.
+    /// Splits off a charge of `bytes`, or the whole charge if it is smaller.
     #[must_use]
     pub(crate) fn split(&mut self, bytes: usize) -> Self {
         let (part, stamp) = (bytes.min(self.bytes), self.stamp);
-        // Parts are rounded each for itself.
+        // The stall histogram rounds each charge separately, so remove the charge and add both parts again.
         self.set_stamp(Stamp::NONE);
         self.bytes -= part;
         let mut apart = Self { party: Rc::clone(&self.party), purpose: self.purpose, stamp: Stamp::NONE, bytes: part };
@@ -94,9 +94,9 @@ impl Charge {
         apart
     }
 
-    /// Adds `other`, of the same party for the same purpose.
+    /// Merges `other`, which must have the same budget client and category.
     pub(crate) fn join(&mut self, mut other: Self) {
-        assert!(Rc::ptr_eq(&self.party, &other.party) && self.purpose == other.purpose, "one kind of bytes");
+        assert!(Rc::ptr_eq(&self.party, &other.party) && self.purpose == other.purpose, "merged charges have the same client and category");
         other.set_stamp(Stamp::NONE);
         let stamp = self.stamp;
         self.set_stamp(Stamp::NONE);
@@ -104,13 +104,13 @@ impl Charge {
         self.set_stamp(stamp);
     }
 
-    /// All of them for a new owner; nothing stays behind.
+    /// Moves all bytes into a new charge and leaves this one empty.
     #[must_use]
     pub(crate) fn move_out(&mut self) -> Self {
         self.split(self.bytes)
     }
 
-    /// From now on they wait for the client; or something has moved.
+    /// Records progress now, and marks the bytes as waiting for the client.
     pub(crate) fn moved(&mut self) {
         let now = Stamp::at(self.party.ledger.seconds());
         if self.stamp != now {
@@ -118,14 +118,14 @@ impl Charge {
         }
     }
 
-    /// They wait for the client, as they may have done before.
+    /// Marks the bytes as waiting for the client, and keeps an existing progress stamp.
     pub(crate) fn waits(&mut self) {
         if self.stamp == Stamp::NONE {
             self.moved();
         }
     }
 
-    /// They wait for the front itself, and no more for the client.
+    /// Marks the bytes as waiting for the server, so that they do not count as a client stall.
     pub(crate) fn is_ours(&mut self) {
         self.set_stamp(Stamp::NONE);
     }

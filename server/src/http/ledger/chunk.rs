@@ -1,20 +1,20 @@
-//! Bytes of an answer on their way to the socket. hyper and h2 drop them when the kernel has taken the last of them, so
-//! that is how long they are charged.
+//! Response data on its way to the socket. hyper and h2 drop a chunk once the kernel has accepted its last byte, which
+//! releases its memory charge.
 
 use bytes::{Buf, Bytes};
 
 use super::Charge;
 
-/// A piece of an answer.
+/// A chunk of a response body, with its memory charge.
 pub(crate) struct Chunk {
     bytes: Bytes,
     charge: Option<Charge>,
-    /// Bytes that were taken since it was last said that something moved.
+    /// Bytes written since progress was last recorded.
     taken: usize,
 }
 
 impl Chunk {
-    /// Bytes that are charged until they are sent. From now on they wait for the client.
+    /// Creates a chunk that stays charged until it is sent. The bytes count as waiting for the client from now on.
     #[must_use]
     pub(crate) fn new(bytes: Bytes, mut charge: Charge) -> Self {
         charge.moved();
@@ -47,7 +47,7 @@ impl Buf for Chunk {
     }
 }
 
-/// What HTTP/2 keeps for a piece that is not taken beside its bytes, in round figures.
+/// Approximate memory that h2 uses per unsent chunk, in addition to the data.
 pub(crate) const CHUNK_BYTES: usize = 512;
-/// A client that has taken less than this has not moved: a byte at a time is a way to hold all the others for ever.
+/// Minimum write that counts as progress. Otherwise a client could hold memory forever by reading one byte at a time.
 const PROGRESS_BYTES: usize = 16 << 10;

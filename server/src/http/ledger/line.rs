@@ -1,5 +1,7 @@
-//! Who waits for room in a pool. They are called in order, as many as fit; who may not have it now because of its share is
-//! passed over, and whoever needs more than is free holds up those behind it, so that large wishes come true as well.
+//! The wait queue of a memory pool.
+//!
+//! Waiters are woken in order, as many as fit. A waiter that is over its fair share is skipped. A waiter that needs
+//! more than is free blocks those behind it, so that large requests do not starve.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -8,16 +10,16 @@ use std::task::{Context, Poll, Waker};
 use super::relief::STILL_SECS;
 use super::{Charge, Fit, Party, Pool, Purpose};
 
-/// The line of a pool.
+/// The waiters of one pool.
 #[derive(Default)]
 pub(super) struct Line {
     waiting: BTreeMap<u64, Waiter>,
     next_ticket: u64,
-    /// Who is called next: this one, or the first behind it.
+    /// The next scan starts at the first waiter with at least this number.
     at: u64,
-    /// Bytes of those who were called and have not come yet.
+    /// Bytes reserved for waiters that were woken but have not polled yet.
     called_bytes: usize,
-    /// Whoever is next needs more than is free.
+    /// True if the next waiter needs more than is free.
     is_blocked: bool,
 }
 
@@ -26,25 +28,25 @@ pub(super) struct Waiter {
     pub(super) party: Rc<Party>,
     pub(super) bytes: usize,
     standing: Standing,
-    /// It asks for relief from this second on.
+    /// The second from which this waiter may trigger eviction.
     pub(super) relief_from: u32,
 }
 
-/// How somebody stands in line.
+/// The state of a queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Waits,
-    /// It was woken, and its bytes are kept for it.
+    /// Woken, with its bytes reserved.
     Called,
-    /// It was woken and did not come: its client takes nothing. Others come before it until it asks again.
+    /// Woken but did not poll, because its client is not reading. Skipped until it polls again.
     Passed,
 }
 
-/// A place in line, or none; given up on drop.
+/// Handle for waiting on a pool. Leaves the queue on drop.
 #[derive(Default)]
 pub(crate) struct Turn {
     ticket: Option<Ticket>,
-    /// Seconds before others are cut for it.
+    /// Seconds to wait before triggering eviction.
     patience_secs: u32,
 }
 
@@ -59,12 +61,13 @@ impl Line {
         self.waiting.is_empty()
     }
 
-    /// Whether those who are not in line have to get into it.
+    /// Returns true if new charges must join the queue.
     pub(super) const fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    /// Those whose turn it is with so much `free`. Looks at a few at a time, and goes on there the next time.
+    /// Reserves up to `free` bytes for the next waiters and returns their wakers. Scans a bounded number of entries,
+    /// and resumes there on the next call.
     pub(super) fn call(&mut self, free: usize, mut fit: impl FnMut(&Waiter, usize) -> Fit) -> Vec<Waker> {
         let mut called = Vec::new();
         let mut free = free.saturating_sub(self.called_bytes);
@@ -100,9 +103,9 @@ impl Line {
         number
     }
 
-    /// Somebody who was called, or just asked, found nothing.
+    /// Puts a waiter back into the waiting state after a poll that got no memory.
     fn stay(&mut self, number: u64, bytes: usize, waker: &Waker) {
-        let waiter = self.waiting.get_mut(&number).expect("a ticket is of somebody in line");
+        let waiter = self.waiting.get_mut(&number).expect("a slot refers to a queued waiter");
         waiter.waker.clone_from(waker);
         let asked_bytes = std::mem::replace(&mut waiter.bytes, bytes);
         if std::mem::replace(&mut waiter.standing, Standing::Waits) == Standing::Called {
@@ -112,14 +115,14 @@ impl Line {
     }
 
     fn leave(&mut self, number: u64) {
-        let waiter = self.waiting.remove(&number).expect("a ticket is of somebody in line");
+        let waiter = self.waiting.remove(&number).expect("a slot refers to a queued waiter");
         if waiter.standing == Standing::Called {
             self.called_bytes -= waiter.bytes;
         }
         self.is_blocked &= !self.waiting.is_empty();
     }
 
-    /// Passes over those who were called and have not come by now.
+    /// Cancels the reservations of waiters that were woken but have not polled.
     pub(super) fn pass_over(&mut self) {
         for waiter in self.waiting.values_mut().filter(|waiter| waiter.standing == Standing::Called) {
             waiter.standing = Standing::Passed;
@@ -134,12 +137,12 @@ fn first_from(waiting: &mut BTreeMap<u64, Waiter>, at: u64) -> Option<(&u64, &mu
 }
 
 impl Turn {
-    /// For whoever has time: only when it has waited for as long as clients may stand still are others cut for it.
+    /// Creates a waiter for non-urgent work. It triggers eviction only after waiting as long as a client may stall.
     pub(crate) fn patient() -> Self {
         Self { ticket: None, patience_secs: STILL_SECS }
     }
 
-    /// Ready with `bytes` once they may be had.
+    /// Polls for a charge of `bytes`.
     pub(crate) fn poll(&mut self, party: &Rc<Party>, purpose: Purpose, bytes: usize, cx: &Context<'_>) -> Poll<Charge> {
         let pool = purpose.pool();
         let level = party.ledger.at(pool);
@@ -147,7 +150,7 @@ impl Turn {
         let (may_go_first, relief_from) = match &self.ticket {
             Some(ticket) => {
                 let line = level.line.borrow();
-                let waiter = line.waiting.get(&ticket.number).expect("a ticket is of somebody in line");
+                let waiter = line.waiting.get(&ticket.number).expect("a slot refers to a queued waiter");
                 (waiter.standing == Standing::Called, waiter.relief_from)
             }
             None => (bytes <= super::SMALL_BYTES || !level.line.borrow().is_blocked, now + self.patience_secs),
@@ -168,12 +171,12 @@ impl Turn {
                 self.ticket = Some(Ticket { party: Rc::clone(party), pool, number });
             }
         }
-        // It may fit by now, or be the one that holds up the others.
+        // Rescan: this waiter may fit now, or may be the one that blocks the queue.
         party.ledger.call(pool);
         Poll::Pending
     }
 
-    /// Leaves the line.
+    /// Leaves the queue.
     pub(crate) fn leave(&mut self) {
         if let Some(Ticket { party, pool, number }) = self.ticket.take() {
             party.ledger.at(pool).line.borrow_mut().leave(number);
@@ -188,5 +191,5 @@ impl Drop for Turn {
     }
 }
 
-/// Those in line that are looked at when something is given back.
+/// Maximum number of waiters that are examined each time memory is released.
 const LOOKED_AT_MAX: usize = 32;

@@ -1,25 +1,25 @@
-//! Who is cut when a pool is full: the largest holders whose clients let the front wait, one after the other until there is
-//! room again.
+//! Eviction policy for a full memory pool: close the largest connections whose clients are stalled, until enough memory
+//! is free.
 
 use std::rc::Rc;
 
 use super::{Ledger, Party, Pool};
 
-/// What a connection would give back.
+/// The memory that closing a connection would release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
-    /// Its number.
+    /// The connection ID.
     pub(crate) connection: u64,
-    /// What it holds of the pool.
+    /// Bytes that the connection holds in the pool.
     pub(crate) held: usize,
-    /// Bytes in which nothing has moved for [`STILL_SECS`].
+    /// Bytes without progress for [`STALL_SECS`].
     pub(crate) still: u64,
-    /// Bytes that wait for its client, however short.
+    /// Bytes that wait for the client, regardless of age.
     pub(crate) waiting: u64,
 }
 
 impl Holder {
-    /// What `party`'s connection holds of `pool`; none when that is nothing.
+    /// Returns the candidate for a connection, or `None` if the connection holds nothing in `pool`.
     #[must_use]
     pub(crate) fn of(connection: u64, party: &Party, pool: Pool) -> Option<Self> {
         let account = party.account();
@@ -29,7 +29,7 @@ impl Holder {
         }
         let now = party.ledger.seconds();
         let (still, waiting) = match pool {
-            // A request is open because its body does not come, or its answer is not taken.
+            // A request stays open either because its body is incomplete or because its response is unread.
             Pool::Requests => {
                 let both = [&account.coming, &account.leaving];
                 let still = both.iter().map(|ages| ages.older_bytes(now, STILL_SECS)).sum();
@@ -44,8 +44,10 @@ impl Holder {
     }
 }
 
-/// The connections to cut so that three eighths of a pool with `used` of `bytes_max` get free: those that stand still, the
-/// largest first. When that is not enough to get within the limit, whoever lets the front wait at all.
+/// Selects the connections to close in a pool that has `used` of `bytes_max` bytes in use.
+///
+/// Stalled connections go first, largest first, until three eighths of the pool are free. If the pool is then still
+/// over its limit, any connection that waits for its client may be selected.
 #[must_use]
 pub(crate) fn victims(mut holders: Vec<Holder>, used: usize, bytes_max: usize) -> Vec<Holder> {
     let mut left = used;
@@ -71,7 +73,7 @@ pub(crate) fn victims(mut holders: Vec<Holder>, used: usize, bytes_max: usize) -
 }
 
 impl Ledger {
-    /// Returns when a pool wants relief: those that do.
+    /// Waits until pools need eviction, and returns those pools.
     pub(crate) async fn pressed(self: &Rc<Self>) -> Vec<Pool> {
         loop {
             let pressed: Vec<_> = Pool::ALL.into_iter().filter(|pool| self.at(*pool).is_pressed.take()).collect();
@@ -83,7 +85,7 @@ impl Ledger {
     }
 }
 
-/// A client that moves nothing for so long, to two seconds, stands still.
+/// A client without progress for this many seconds is stalled. The resolution is two seconds.
 pub(crate) const STILL_SECS: u32 = 2;
 
 #[cfg(test)]
@@ -104,7 +106,7 @@ mod tests {
             [holder(1, 900, 0, 900), holder(2, 100, 100, 100), holder(3, 300, 300, 300), holder(4, 50, 50, 50)];
         assert_eq!(cut(&holders, 1300), [3]);
         assert_eq!(cut(&holders, 1350), [3, 2]);
-        assert!(cut(&holders, 1000).is_empty(), "there is room");
+        assert!(cut(&holders, 1000).is_empty(), "enough memory is free");
     }
 
     #[test]
@@ -112,6 +114,6 @@ mod tests {
         let holders = [holder(1, 900, 0, 900), holder(2, 800, 0, 800), holder(3, 500, 0, 0)];
         assert!(cut(&holders, 1600).is_empty());
         assert_eq!(cut(&holders, 2200), [1]);
-        assert!(cut(&[holder(3, 2500, 0, 0)], 2500).is_empty(), "the log makes it wait, not its client");
+        assert!(cut(&[holder(3, 2500, 0, 0)], 2500).is_empty(), "the connection waits for the log, not for its client");
     }
 }

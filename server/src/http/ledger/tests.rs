@@ -1,4 +1,4 @@
-//! The ledger as its users see it: parts, lines, and that everything comes back.
+//! Tests of the memory budget: fair shares, wait queues, and the release of all charges.
 
 use std::future::Future as _;
 use std::pin::pin;
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Pools of 4, 1 and 3 MiB.
+/// Creates a budget with pools of 4, 1 and 3 MiB.
 fn ledger() -> (Rc<Ledger>, Arc<FrontMetrics>) {
     let metrics: Arc<FrontMetrics> = Arc::default();
     (Ledger::new(8 << 20, Arc::clone(&metrics)), metrics)
@@ -21,7 +21,7 @@ fn of_basin(ledger: &Rc<Ledger>, basin: u64) -> Rc<Party> {
 
 const MIB: usize = 1 << 20;
 
-/// Charges of 64 KiB and a byte until there are no more.
+/// Takes charges of 64 KiB plus one byte until one is rejected.
 fn all_of(party: &Rc<Party>, purpose: Purpose) -> Vec<Charge> {
     std::iter::from_fn(|| party.try_charge(purpose, SMALL_BYTES + 1)).collect()
 }
@@ -40,7 +40,7 @@ fn one_connection_gets_half_and_each_further_one_half_of_the_rest() {
         let got = bytes(held.last().expect("just pushed")) as f64 / MIB as f64;
         assert!((most_mib - 0.1..=most_mib + 0.01).contains(&got), "connection {nth} got {got} MiB");
     }
-    assert!(ledger.connect().try_charge(Purpose::Bodies, 100 << 10).is_some(), "there is always some left");
+    assert!(ledger.connect().try_charge(Purpose::Bodies, 100 << 10).is_some(), "some memory always remains");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_pool_takes_nothing_from_another() {
     assert!(ledger.connect().try_charge(Purpose::Bodies, 4 * MIB).is_some());
 }
 
-/// Counts how often it was woken.
+/// A waker that counts its wake-ups.
 #[derive(Default)]
 struct Woken(AtomicUsize);
 
@@ -106,7 +106,7 @@ struct Waiting {
 impl Waiting {
     fn new(ledger: &Rc<Ledger>, bytes: usize) -> Self {
         let mut waiting = Self { party: ledger.connect(), bytes, turn: Turn::default(), woken: Arc::default() };
-        assert!(waiting.poll().is_none(), "it has to wait");
+        assert!(waiting.poll().is_none(), "the pool is full");
         waiting
     }
 
@@ -131,8 +131,8 @@ fn those_who_wait_are_called_in_order_and_only_as_many_as_fit() {
     full.settle(MIB);
     let woken: Vec<_> = waiting.iter().map(Waiting::is_woken).collect();
     assert_eq!(woken, [vec![true; 2], vec![false; 8]].concat());
-    let second = waiting[1].poll().expect("it was called");
-    let first = waiting[0].poll().expect("it was called");
+    let second = waiting[1].poll().expect("the waiter was woken");
+    let first = waiting[0].poll().expect("the waiter was woken");
     drop((second, first));
     assert!(waiting[2].is_woken() && waiting[3].is_woken() && !waiting[4].is_woken());
 }
@@ -144,8 +144,8 @@ fn a_large_wish_is_not_passed_by_small_ones() {
     let (mut large, small) = (Waiting::new(&ledger, MIB), Waiting::new(&ledger, MIB / 4));
     full.settle(3 * MIB - MIB / 2);
     assert!(!large.is_woken() && !small.is_woken());
-    assert!(ledger.connect().try_charge(Purpose::Sessions, MIB / 4).is_none(), "nor by those who come later");
-    assert!(ledger.connect().try_charge(Purpose::Sessions, SMALL_BYTES).is_some(), "but by very small ones");
+    assert!(ledger.connect().try_charge(Purpose::Sessions, MIB / 4).is_none(), "new charges do not overtake either");
+    assert!(ledger.connect().try_charge(Purpose::Sessions, SMALL_BYTES).is_some(), "very small charges do overtake");
     full.settle(MIB);
     assert!(large.is_woken() && small.is_woken());
     assert!(large.poll().is_some());
@@ -180,7 +180,7 @@ fn who_was_called_and_does_not_come_is_passed_over() {
     assert!(first.is_woken() && !second.is_woken());
     ledger.tick(1);
     assert!(second.is_woken());
-    let second = second.poll().expect("it was called");
+    let second = second.poll().expect("the waiter was woken");
     assert!(first.poll().is_none());
     drop(second);
     assert!(first.poll().is_some());
@@ -221,7 +221,7 @@ fn who_waits_for_room_asks_for_relief_every_second() {
     assert_eq!(poll(), Poll::Ready(vec![Pool::Sessions]));
     assert!(poll().is_pending());
     ledger.tick(1);
-    assert_eq!(poll(), Poll::Ready(vec![Pool::Sessions]), "nobody may have stood still before");
+    assert_eq!(poll(), Poll::Ready(vec![Pool::Sessions]), "connections may have stalled since the last pass");
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn who_has_a_little_and_gets_no_more_for_others_asks_for_relief() {
     let party = ledger.connect();
     let _some = party.take(Purpose::Sessions, MIB / 4);
     assert!(poll().is_pending() && party.try_charge(Purpose::Sessions, MIB / 8).is_none());
-    assert_eq!(poll(), Poll::Ready(vec![Pool::Sessions]), "a quarter MiB is left, and it would have more than that");
+    assert_eq!(poll(), Poll::Ready(vec![Pool::Sessions]), "a quarter MiB is free, and the charge would exceed that share");
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn an_answer_moves_by_what_is_taken_of_it_and_not_by_single_bytes() {
     assert_eq!(ledger.level(Pool::Answers).0, 0);
 }
 
-/// What is done to the charges of a few parties.
+/// An operation on the charges of a few budget clients.
 #[derive(Debug, Clone)]
 enum Act {
     Try(usize, Purpose, usize),
