@@ -1,7 +1,9 @@
-# Alarms for Prometheus: what docs/operations.md calls worth one. Load it with `rule_files:`; the scrape job is expected to be
-# named `millrace`. Checked by `promtool check rules`, and by `promtool test rules tests/alerts/alerts_test.yml`.
+# Prometheus alert rules for Millrace. See docs/guides/monitor.md.
 #
-# critical: somebody should look now. warning: today.
+# Load this file with `rule_files:`. The rules expect a scrape job named `millrace`.
+# Test changes with `promtool test rules tests/alerts/alerts_test.yml`.
+#
+# Severity `critical` needs attention now, and `warning` within a day.
 groups:
   - name: millrace
     rules:
@@ -10,18 +12,19 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down"
           description: >-
-            /metrics has not answered for a minute. Look at the exit status and at the end of its log: docs/operations.md says what
-            each status means, and after which it may simply be started again.
+            Scrapes of /metrics have failed for a minute. Check the exit status and the end of the server log.
+            docs/reference/errors.md explains each status, and whether a restart is safe.
 
       - alert: MillraceRestarts
         expr: changes(process_start_time_seconds{job="millrace"}[30m]) > 2
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} keeps starting anew"
+          summary: "{{ $labels.instance }} restarts repeatedly"
           description: >-
-            It was started {{ $value }} times within half an hour. What was acknowledged is safe; its log says why it ends.
+            The server started {{ $value }} times in 30 minutes. Acknowledged records are safe. The server log has the
+            reason for each exit; see docs/guides/troubleshoot.md.
 
       - alert: MillraceLogFull
         expr: millrace_shard_log_full{job="millrace"} > 0
@@ -30,18 +33,20 @@ groups:
         annotations:
           summary: "The log of shard {{ $labels.shard }} of {{ $labels.instance }} is full"
           description: >-
-            Appends are refused with 502 hot_server; reads, trims and deletions go on. Trim or delete streams, shorten their retention, make
-            room on the file system, or restart with a larger log-bytes-max.
+            Appends fail with 502 hot_server; reads, trims and deletions continue. Trim or delete streams, shorten their
+            retention, free space on the file system, or restart with a larger log-bytes-max. See
+            docs/concepts/resource-limits.md.
 
       - alert: MillraceLogFilling
         expr: millrace_shard_log_bytes_used{job="millrace"} / millrace_shard_log_bytes_max{job="millrace"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The log of shard {{ $labels.shard }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          summary: >-
+            The log of shard {{ $labels.shard }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full
           description: >-
-            When it is full appends are refused. Trim or delete streams, shorten their retention, or plan a restart with a larger
-            log-bytes-max.
+            Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
+            restart with a larger log-bytes-max.
 
       - alert: MillraceLogFullTomorrow
         expr: >-
@@ -52,25 +57,29 @@ groups:
         annotations:
           summary: "The log of shard {{ $labels.shard }} of {{ $labels.instance }} will be full within a day"
           description: >-
-            It is more than half full, and grows as if it were full by this time tomorrow.
+            The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Shorten the
+            retention of streams, or plan a restart with a larger log-bytes-max.
 
       - alert: MillraceIndexFilling
         expr: millrace_shard_index_bytes{job="millrace"} / millrace_shard_index_bytes_max{job="millrace"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The index of shard {{ $labels.shard }} of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its memory"
+          summary: >-
+            The index of shard {{ $labels.shard }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full
           description: >-
-            When it has all of it appends are refused as with a full log, however much disk there is. Trims, deletions and expiry make room.
+            Appends are rejected when the index reaches its memory limit, even if the disk has space. Trim or delete
+            streams, or restart with a larger index-bytes-max.
 
       - alert: MillraceRejectsForWantOfRoom
         expr: rate(millrace_shard_rejected_full_total{job="millrace"}[5m]) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} refuses requests because something is full"
+          summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} rejects requests at a capacity limit"
           description: >-
-            The log, its index, or the number of readers that may wait (readers-max). If MillraceLogFull is quiet, it is the readers.
+            The log or the index is full, or too many readers are waiting. If MillraceLogFull is not firing, check
+            readers-max. See docs/concepts/resource-limits.md.
 
       - alert: MillraceNoCheckpoints
         expr: >-
@@ -81,16 +90,17 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.instance }} writes no checkpoints"
           description: >-
-            More than 1 GiB was written within an hour without one. No segment can be used again, so the log fills up, and the next start
-            takes longer. The server's log names file and error.
+            The shard wrote more than 1 GiB in an hour without a checkpoint. Segments cannot be reused, so the log fills
+            up and the next start takes longer. The server log has the file and the error.
 
       - alert: MillracePanicked
         expr: increase(millrace_panics_total{job="millrace"}[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A front of {{ $labels.instance }} panicked"
+          summary: "A worker of {{ $labels.instance }} panicked"
           description: >-
-            It cost one connection. This is a bug: the log has its place, please report it.
+            The panic closed one connection. This is a bug; please report it with the source location from the server
+            log.
 
       - alert: MillraceErrors
         expr: >-
@@ -101,7 +111,8 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
           description: >-
-            With statuses of 5xx, those of a drain (503) not counted. docs/trouble.md goes by their messages.
+            More than 1% of requests fail with status 500, 502 or 504. Look up the error messages in
+            docs/guides/troubleshoot.md.
 
       - alert: MillraceTurnsClientsAway
         expr: >-
@@ -110,19 +121,21 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} turns clients away"
+          summary: "{{ $labels.instance }} rejects connections or requests"
           description: >-
-            A bound of the server, or a limit of token, basin or stream, is reached: connections-max, sessions-max, front-bytes-max, or
-            what millrace_limited_total names. Nothing is lost; clients are told when to come again.
+            The server has reached connections-max, sessions-max, worker-bytes-max, or a rate limit that
+            millrace_rate_limited_total identifies. No data is lost, and clients can retry. See
+            docs/concepts/resource-limits.md.
 
       - alert: MillraceCutsClients
         expr: rate(millrace_connections_stalled_total{job="millrace"}[15m]) > 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cuts {{ $value | humanize }} silent connections a second"
+          summary: "{{ $labels.instance }} closes {{ $value | humanize }} stalled connections per second"
           description: >-
-            Clients that send half a request, or take nothing of what they asked for: a broken client, a broken network, or an attack.
+            Clients send incomplete requests or do not read their responses. Look for a faulty client, a network problem
+            or an attack.
 
       - alert: MillraceDeviceSlow
         expr: >-
@@ -130,9 +143,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to make a write durable"
+          summary: "Synced writes on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
-            This is the 99th percentile over five minutes; an NVMe disk needs well under 10 ms. Every append waits for it.
+            This is the p99 over five minutes. An NVMe disk should need well under 10 ms. Check the health of the disk,
+            and other processes that use it.
 
       - alert: MillraceAppendsSlow
         expr: >-
@@ -142,8 +156,8 @@ groups:
         annotations:
           summary: "Appends to {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
-            The 99th percentile over five minutes. The other stages of millrace_append_seconds tell where the time goes: device is the disk;
-            queue and commit_wait mean more work than a shard's thread can do.
+            This is the p99 over five minutes. Compare the stages of millrace_append_seconds. A slow device stage points
+            to the disk; slow queue and commit_wait stages point to an overloaded shard thread.
 
       - alert: MillraceReadsSlow
         expr: >-
@@ -151,18 +165,19 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Looking up a tail of {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          summary: "Tail checks on {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: >-
-            The 99th percentile over five minutes. It needs no disk, so the threads of fronts or shards have more to do than they can.
+            This is the p99 over five minutes. A tail check does not read the disk, so check for overloaded worker or
+            shard threads.
 
       - alert: MillraceRecordsDamaged
         expr: increase(millrace_shard_damaged_reads_total{job="millrace"}[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} does not give back what was written"
+          summary: "{{ $labels.instance }} found corrupt records on its disk"
           description: >-
-            Reads have met damaged records. In a cluster they got them from another node. Look at the kernel's log and the disk, and replace the
-            node or its disk.
+            A cluster serves these records from another replica; on a single server the reads fail. Check the kernel
+            log, and replace the disk or the node. See docs/guides/replace-a-node.md.
 
       - alert: MillraceDescriptors
         expr: process_open_fds{job="millrace"} / process_max_fds{job="millrace"} > 0.8
@@ -171,7 +186,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
           description: >-
-            Each connection takes one. Raise LimitNOFILE, or lower connections-max.
+            Each connection uses one descriptor. Raise LimitNOFILE, or lower connections-max.
 
   - name: millrace-replication
     rules:
@@ -201,8 +216,8 @@ groups:
         annotations:
           summary: "Groups led by {{ $labels.instance }} have an unreachable replica"
           description: >-
-            The cluster tolerates one failure less than it should. Restart the missing node, or replace it with
-            `millrace cluster replace`.
+            The cluster tolerates one failure less than it should. Restart the missing node, or replace it as described
+            in docs/guides/replace-a-node.md.
 
       - alert: MillraceReplicaLagging
         expr: >-
@@ -249,7 +264,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The clocks of {{ $labels.instance }} and node {{ $labels.node }} differ by {{ $value | humanizeDuration }}"
+          summary: >-
+            The clocks of {{ $labels.instance }} and node {{ $labels.node }} differ by {{ $value | humanizeDuration }}
           description: >-
             The cluster uses the time that most nodes agree on. Repair time synchronisation before a second clock
             drifts.
@@ -280,7 +296,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The tier is {{ $value | humanizeDuration }} behind shard {{ $labels.shard }} of {{ $labels.instance }}"
+          summary: >-
+            The tier is {{ $value | humanizeDuration }} behind shard {{ $labels.shard }} of {{ $labels.instance }}
           description: >-
             A restore from the bucket would lose the records of this period. Keep this threshold above twice
             tier-flush-secs.
@@ -292,7 +309,8 @@ groups:
         annotations:
           summary: "Pending uploads fill {{ $value | humanizePercentage }} of the log of {{ $labels.instance }}"
           description: >-
-            Uploads are slower than appends. Appends are rejected when pending uploads fill the log.
+            Uploads are slower than appends. Appends are rejected when pending uploads fill the log. See
+            docs/concepts/tiered-storage.md.
 
       - alert: MillraceTierLostRecords
         expr: increase(millrace_shard_tier_lost_rows_total{job="millrace"}[1h]) > 0
@@ -322,7 +340,8 @@ groups:
           - millrace_certificate_start_timestamp_seconds{job="millrace"}) / 10, 14 * 86400)
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.setting }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: >-
+            The {{ $labels.setting }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: >-
             Less than two weeks and less than a tenth of its lifetime remain. Replace the files; the server reloads
             them without a restart.

@@ -1,4 +1,4 @@
-# What makes each alarm ring, and what does not. Run by test_alerts.py.
+# Checks that each alert fires for its condition, and only then. Run by test_alerts.py.
 rule_files: [../../deploy/alerts.yml]
 evaluation_interval: 1m
 
@@ -63,7 +63,7 @@ tests:
       - {series: 'process_open_fds{job="millrace",instance="fds"}', values: "900x400"}
       - {series: 'process_max_fds{job="millrace",instance="fds"}', values: "1024x400"}
     promql_expr_test:
-      # Who rings, and nobody else.
+      # Exactly these alerts fire.
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
         eval_time: 390m
         exp_samples:
@@ -93,8 +93,8 @@ tests:
             exp_annotations:
               summary: "The log of shard 0 of filling is 85% full"
               description: >-
-                When it is full appends are refused. Trim or delete streams, shorten their retention, or plan a restart with a larger
-                log-bytes-max.
+                Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
+                restart with a larger log-bytes-max.
 
   - name: a rolling restart, brief faults and a one-day certificate raise no alert
     interval: 1m
